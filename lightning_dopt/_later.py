@@ -36,7 +36,7 @@ _MANY = 4096  # without an engine, advance() is never called
 def read(value: Tensor, act: Act) -> None:
     """Call ``act`` with the numbers in a small tensor: now if it is on the host, otherwise in a later :func:`advance`."""
     if value.is_cpu:
-        act(value.view(-1).tolist())
+        act(value.view(-1).tolist() if value.dim() else [value.item()])
         return
     if value.is_meta:  # in a forecast, without values
         return

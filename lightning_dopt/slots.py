@@ -51,7 +51,7 @@ class Lane:
         """Number of elements."""
         return self.live.numel()
 
-    @property
+    @cached_property
     def message_dtype(self) -> torch.dtype:
         """The dtype of messages and sums: at least float32."""
         return torch.promote_types(self.live.dtype, torch.float32)

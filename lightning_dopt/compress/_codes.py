@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import _later
-from lightning_dopt.compress._wire import TILE, pack_nibbles, unpack_nibbles
+from lightning_dopt.compress._wire import TILE, pack_nibbles, span, unpack_nibbles
 from lightning_dopt.compress.base import Compressor
 
 _POWERS_OF_THREE = (1, 3, 9, 27, 81)
@@ -129,6 +129,8 @@ def position_bytes(count: int, bits: int) -> int:
 
 def pack_positions(index: Tensor, bits: int) -> Tensor:
     """Pack contiguous int64 positions in 8, 12, 16, 24 or 32 bits each; with 12 all low bytes, then the rest as nibbles."""
+    if bits == 8:
+        return index.to(torch.uint8)
     parts = index.view(-1, 1).view(torch.uint8)
     low = parts[:, : bits // 8].reshape(-1)
     return low if bits != 12 else torch.cat([low, pack_nibbles(index.bitwise_right_shift(8).to(torch.int8))])
@@ -137,7 +139,7 @@ def pack_positions(index: Tensor, bits: int) -> Tensor:
 def unpack_positions(packed: Tensor, count: int, bits: int) -> Tensor:
     """Unpack the ``count`` positions of :func:`pack_positions`, int64."""
     if bits == 8:
-        return packed[:count].to(torch.int64)
+        return span(packed, 0, count).long()
     parts = torch.zeros(count, 8, dtype=torch.uint8, device=packed.device)
     width = bits // 8
     parts[:, :width] = packed[: count * width].view(count, width)

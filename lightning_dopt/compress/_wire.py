@@ -37,7 +37,8 @@ class FlatCompressor(Compressor):
         """See :meth:`Compressor.encode`; the values are rounded to float32 first."""
         if x.numel() == 0:
             return torch.empty(0, dtype=torch.uint8, device=x.device)
-        return self.pack(x.detach().reshape(-1).to(torch.float32), seed)
+        flat = _vector(x)
+        return self.pack(flat if flat.dtype == torch.float32 else flat.float(), seed)
 
     def decode_add(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:
         """See :meth:`Compressor.decode_add`; ``out`` may be strided and of any floating point type.
@@ -48,13 +49,24 @@ class FlatCompressor(Compressor):
         check_length(self, payload, out.shape)
         if out.numel() == 0:
             return
-        target = out.detach()
-        if target.is_contiguous():
-            self.unpack_add(payload, target.view(-1), weight, seed)
+        if out.is_contiguous():
+            self.unpack_add(payload, _vector(out), weight, seed)
         else:
             flat = torch.zeros(out.numel(), dtype=out.dtype, device=out.device)
             self.unpack_add(payload, flat, weight, seed)
-            target.add_(flat.view(out.shape))
+            out.detach().add_(flat.view(out.shape))
+
+
+def _vector(x: Tensor) -> Tensor:
+    """The elements as a vector without autograd; a view if they are contiguous."""
+    if x.requires_grad:
+        x = x.detach()
+    return x if x.dim() == 1 else x.reshape(-1)
+
+
+def span(vector: Tensor, first: int, last: int) -> Tensor:
+    """``vector[first:last]``, or the vector itself if that is all of it: for small messages views cost more than arithmetic."""
+    return vector if first == 0 and last == vector.numel() else vector[first:last]
 
 
 def check_length(compressor: Compressor, payload: Tensor, shape: Shape) -> None:
@@ -73,7 +85,7 @@ def as_bytes(values: Tensor) -> Tensor:
 
 def section(payload: Tensor, start: int, count: int, dtype: torch.dtype) -> Tensor:
     """``count`` values of ``dtype`` from byte ``start``: a view if the address is aligned, else a copy."""
-    part = payload[start : start + count * dtype.itemsize]
+    part = span(payload, start, start + count * dtype.itemsize)
     aligned = part.is_contiguous() and part.storage_offset() % dtype.itemsize == 0
     return (part if aligned else part.clone(memory_format=torch.contiguous_format)).view(dtype)
 
@@ -128,7 +140,12 @@ def add_scaled(
     The codes are numbers, or are converted to numbers by ``meaning``, one tile at a time. ``loop`` is the compiled equivalent.
     """
     dtype = torch.promote_types(flat.dtype, torch.float32)
-    factors = scales.to(dtype) * weight
+    factors = scales.to(dtype)
+    if weight != 1.0:
+        factors = factors * weight
+    if flat.numel() <= min(block, native.LEAST):  # one block
+        flat.add_((codes if meaning is None else meaning(codes)).to(dtype) * factors)
+        return
     scratch = torch.empty(0, dtype=dtype, device=flat.device)
     row = fused.rows_of(flat, block, loop if codes.dtype == torch.int8 else None)
     start = row * block
@@ -136,10 +153,10 @@ def add_scaled(
         fused.run(loop, flat[:start].view(row, block), codes[:start].view(row, block), factors[:row])
     for first, last, width in tiles(flat.numel(), block, flat.device, start):
         rows = (last - first) // width
-        part = codes[first:last]
+        part = span(codes, first, last)
         values = scratch.resize_(last - first).copy_(part if meaning is None else meaning(part))
         values.view(rows, width).mul_(factors[row : row + rows, None])
-        flat[first:last].add_(values)
+        span(flat, first, last).add_(values)
         row += rows
 
 
@@ -162,7 +179,7 @@ def pack_signs(flat: Tensor, out: Tensor | None = None) -> Tensor:
     scratch = flat.new_empty(0)
     for first, last, _ in tiles(d, 8, flat.device, start):
         # Written as float32 and then converted: a comparison that writes bytes takes three times as long.
-        signs = torch.ge(flat[first:last], 0.0, out=scratch.resize_(last - first))
+        signs = torch.ge(span(flat, first, last), 0.0, out=scratch.resize_(last - first))
         packed[first // 8 : (last + 7) // 8] = pack_bits(signs.to(torch.int8))
     return packed
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_dopt import _later
 from lightning_dopt._random import key
-from lightning_dopt.compress._wire import section
+from lightning_dopt.compress._wire import section, span
 from lightning_dopt.compress.base import Compressor, Room, Rounds, Shape, Share, numel, together
 
 Scale = Callable[[Shape, Compressor], float]
@@ -42,8 +42,9 @@ class Piece:
 
     def take(self, flat: Tensor) -> Tensor:
         """Return the members' elements, as a view if they are contiguous."""
-        parts = [flat[first:last] for first, last in self.stretches]
-        return (parts[0] if len(parts) == 1 else torch.cat([flat[:0], *parts])).view(self.shape)
+        parts = [span(flat, first, last) for first, last in self.stretches]
+        vector = parts[0] if len(parts) == 1 else torch.cat([flat[:0], *parts])
+        return vector if len(self.shape) == 1 else vector.view(self.shape)
 
     def give(self, value: Tensor, flat: Tensor) -> None:
         """Write elements returned by :meth:`take` back to their positions."""
@@ -114,7 +115,7 @@ class Packing:
         """Add ``weight`` times the scaled decoded message to the flat tensor ``out``."""
         start = 0
         for piece in self.pieces:
-            part, factor = payload[start : start + piece.nbytes], weight * piece.scale
+            part, factor = span(payload, start, start + piece.nbytes), weight * piece.scale
             start += piece.nbytes
             target = piece.take(out)
             piece.codec.decode_add(part, target, factor, _seed(piece, seed))

@@ -17,6 +17,7 @@ from lightning_dopt.compress._wire import (
     pack_nibbles,
     peaks,
     section,
+    span,
     tile_of,
     tiles,
     unpack_nibbles,
@@ -94,15 +95,15 @@ class Blockwise(FlatCompressor):
         row = self._quantize_compiled(flat, steps, codes, dither)
         for first, last, width in tiles(flat.numel(), self.block, flat.device, row * self.block):
             rows = (last - first) // width
-            x, step = flat[first:last].view(rows, width), steps[row : row + rows]
+            x, step = span(flat, first, last).view(rows, width), span(steps, row, row + rows)
             values = scratch.resize_(last - first).view(rows, width)
             self._steps(x, step, values)
-            torch.mul(x, step.reciprocal()[:, None], out=values)
+            torch.mul(x, step.reciprocal().unsqueeze_(1), out=values)
             if dither is not None:
                 dither.add_to(values.view(-1))
                 if self._spills:
                     values.clamp_(-self._levels, self._levels)
-            part = codes[first:last].copy_(values.round_().view(-1))
+            part = span(codes, first, last).copy_(values.round_().view(-1))
             if dither is not None and not self._spills:
                 part.clamp_(-self._levels, self._levels)  # int8 takes a quarter of the time of float32
             row += rows

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 
 
+@lru_cache(maxsize=256)
 def outer_bound(momentum: float, nesterov: bool, share: float = 1.0) -> float:
     """Return the largest stable ``s``: ``lr`` times the fraction of the distance to the optimum covered in a round.
 

@@ -145,8 +145,9 @@ class Topology(Part, ABC):
             ValueError: the topology does not support ``n`` ranks.
         """
         self.check(n)
+        rows = [self.row(n, i, step) for i in range(n)]
+        receivers = [i for i, row in enumerate(rows) for _ in row]
+        senders = [j for row in rows for j in row]
         w = torch.zeros(n, n, dtype=torch.float64)
-        for i in range(n):
-            row = self.row(n, i, step)
-            w[i, list(row)] = torch.tensor(list(row.values()), dtype=torch.float64)
+        w[receivers, senders] = torch.tensor([weight for row in rows for weight in row.values()], dtype=torch.float64)
         return w

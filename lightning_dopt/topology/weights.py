@@ -105,7 +105,7 @@ def _constant(graph: UndirectedGraph, n: int) -> float:
     return best_constant(n, _edges(graph, n))
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=256)
 def _solved(graph: UndirectedGraph, n: int) -> tuple[dict[int, float], ...]:
     """Return the rows of the optimal matrix of a graph, without links of weight zero."""
     edges = _edges(graph, n)
