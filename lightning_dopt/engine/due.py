@@ -29,6 +29,7 @@ class Due:
         """Whether replicas are far apart, by schedule that measures."""
         self.ends: dict[str, int] = {}
         """The step at which the current round ends, by schedule with rounds of unequal length."""
+        self._in_rounds = [runner for runner in runners if runner.sync.when.in_rounds]
         self._first_bytes = {runner.label: runner.message_bytes for runner in runners}
 
     def due(self, sync: Sync, step: int) -> bool:
@@ -43,9 +44,9 @@ class Due:
 
     def begin_rounds(self, step: int) -> None:
         """If rounds of unequal length begin with the coming step, ask the schedules how long they are."""
-        for runner in self.runners:
+        for runner in self._in_rounds:
             when = runner.sync.when
-            if when.in_rounds and step >= self.ends.get(repr(when), 0):
+            if step >= self.ends.get(repr(when), 0):
                 lr = self.lr() if when.reads_lr else 0.0
                 first = self._first_bytes[runner.label] if when.reads_size else 0
                 share = runner.message_bytes / first if first else 1.0

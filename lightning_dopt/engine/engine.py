@@ -174,7 +174,7 @@ class Engine(EngineState):
             for lane in runner.lanes:
                 if lane.flights and (lane.due(step) or lane.hop_due(step)):
                     return True
-        return any(self.schedule.may_be_due(runner.sync, step) for runner in self.between)
+        return bool(self.between) and any(self.schedule.may_be_due(runner.sync, step) for runner in self.between)
 
     def waits_for_all(self, step: int | None = None) -> bool:
         """Whether all ranks wait for all at optimizer step ``step`` (default: the coming one), as in an all-reduce.

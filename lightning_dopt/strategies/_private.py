@@ -158,17 +158,22 @@ def configures_model(module: Any) -> Iterator[None]:
             del module.configure_model
 
 
-def log_again(module: Any, name: str, value: Tensor) -> bool:
-    """Log a number that the same hook has logged before, with the same options; ``False`` if it has not.
+def log_again(module: Any, values: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Log the numbers that the same hook has logged before, with the same options, and return the others.
 
     ``LightningModule.log`` takes nearly a millisecond each time, to check the options and to move the metric to its device.
     """
     results, hook = getattr(module.trainer, "_results", None), getattr(module, "_current_fx_name", None)
     begins = getattr(module.trainer._logger_connector, "should_reset_tensors", lambda hook: True)
-    if results is None or f"{hook}.{name}" not in results or begins(hook):
-        return False
-    results.update_metrics(f"{hook}.{name}", value, 1)
-    return True
+    if results is None or begins(hook):
+        return values
+    new = {}
+    for name, value in values.items():
+        if f"{hook}.{name}" in results:
+            results.update_metrics(f"{hook}.{name}", value, 1)
+        else:
+            new[name] = value
+    return new
 
 
 def writes_logs(trainer: Any) -> bool:

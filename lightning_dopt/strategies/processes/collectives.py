@@ -120,6 +120,12 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
     def configure_ddp(self) -> None:
         """Do nothing: the module is not wrapped."""
 
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        """Do nothing: there is no wrapper to prepare."""
+
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Do nothing: there is no wrapper to notify."""
+
     @property
     def _trainer(self) -> Any:
         assert self.lightning_module is not None

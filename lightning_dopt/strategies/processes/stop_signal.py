@@ -147,7 +147,7 @@ class StopSignal:
             SIGTERMException: a rank has got SIGTERM.
             KeyboardInterrupt: the same, by Ctrl-C on this rank.
         """
-        if self.requeues and self.alone():
+        if self._warned is not None and self.alone():
             self.requeue()
         stop = self._exchanged() if self.syncs_next() else self._exchanged_early()
         self.agreed = stop

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor, nn
 
 from lightning_dopt.engine import Engine
-from lightning_dopt.strategies.replica.samples import LaneSample, digests
+from lightning_dopt.strategies.replica.samples import digests, lane_sample
 
 LARGE = 10.0
 """Smaller changes than this multiple of the last optimizer step count as part of training, such as clipping of weights."""
@@ -24,11 +26,11 @@ class Changes:
         self.module, self.engine = module, engine
         self._trained = _trainable(module)
         self._start = digests(self._everything())
-        self._sample = LaneSample(engine.flat.lanes)
+        self._sample = lane_sample(engine.flat.lanes)
         self._remembers = any(runner.refers for runner in engine.runners)
-        self._began: list[Tensor] = []
-        self._ended: list[Tensor] = []
-        self._moved: tuple[list[Tensor], list[Tensor]] | None = None  # the weights before and after the last step
+        self._began: list[Any] = []
+        self._ended: list[Any] = []
+        self._moved: tuple[list[Any], list[Any]] | None = None  # the weights before and after the last step
         self._nothing = torch.zeros((), dtype=torch.bool, device=engine.flat.lanes[0].live.device)
         self._written = self._nothing
 
@@ -63,9 +65,9 @@ class Changes:
         if not self._remembers:
             return
         self._began = self._sample.take()
-        if self._ended and not _known_equal(self._began, self._ended):
-            step = _largest(*self._moved) if self._moved is not None else 0.0
-            self._written = self._written | (_largest(self._began, self._ended) > LARGE * step)
+        if self._ended and not self._sample.known_equal(self._began, self._ended):
+            step = self._sample.distance(*self._moved) if self._moved is not None else 0.0
+            self._written = self._written | (self._sample.distance(self._began, self._ended) > LARGE * step)
 
     def stepped(self) -> None:
         """Remember an optimizer's step. Call it after the step, before communication."""
@@ -77,16 +79,6 @@ class Changes:
         """Remember the weights at the end of a step in which communication or a correction has changed them."""
         if self._remembers:
             self._ended = self._sample.take()
-
-
-def _known_equal(one: list[Tensor], other: list[Tensor]) -> bool:
-    """Whether tensors are equal; ``False`` on an accelerator, which would have to be waited for."""
-    return all(a.is_cpu and torch.equal(a, b) for a, b in zip(one, other, strict=True))
-
-
-def _largest(one: list[Tensor], other: list[Tensor]) -> Tensor:
-    far = [torch.dist(a, b, torch.inf).float() for a, b in zip(one, other, strict=True)]
-    return far[0] if len(far) == 1 else torch.stack([f.to(far[0].device) for f in far]).max()
 
 
 def _trainable(module: nn.Module) -> list[int]:

@@ -22,12 +22,14 @@ class Meter:
     """Measures and logs one fit of one rank.
 
     Args:
+        trainer: Of the fit.
         world: Has the ledger and the virtual clock.
         step_seconds: Virtual seconds of computing per optimizer step, added when its gradients are complete, as in
             :class:`Simulation`; ``None`` takes the wall time between messages, without waiting.
     """
 
-    def __init__(self, world: World, step_seconds: float | None = None) -> None:
+    def __init__(self, trainer: Any, world: World, step_seconds: float | None = None) -> None:
+        self.trainer = trainer
         self.world, self.step_seconds = world, step_seconds
         self._last: tuple[float, float] | None = None
         self._counted = False
@@ -56,21 +58,21 @@ class Meter:
         """Count a step as complete, with its communication."""
         self._counted, self.news = False, True
 
-    def log_if_due(self, trainer: Any, engine: Engine, distance: float | None) -> None:
+    def log_if_due(self, engine: Engine, distance: float | None) -> None:
         """Call :meth:`log` after each new step that Lightning logs, and at the end of an epoch or of training."""
         if self._written:
-            _private.rest(trainer, self._written)
+            _private.rest(self.trainer, self._written)
             self._written = []
-        if self._logs(trainer, engine):
-            self.log(trainer.lightning_module, engine, distance)
+        if self.due(engine):
+            self.log(self.trainer.lightning_module, engine, distance)
 
-    def due(self, trainer: Any, engine: Engine) -> bool:
+    def due(self, engine: Engine) -> bool:
         """Whether :meth:`log_if_due` has something to do after this batch."""
-        return bool(self._written) or self._logs(trainer, engine)
-
-    def _logs(self, trainer: Any, engine: Engine) -> bool:
+        if self._written:
+            return True
         if not self.news:
             return False
+        trainer = self.trainer
         due = engine.step % max(1, trainer.log_every_n_steps) == 0
         return due or trainer.is_last_batch or 0 < trainer.max_steps <= trainer.global_step
 
@@ -121,13 +123,12 @@ def log_ledger(
         detailed = {"comm/bytes_per_step": ledger.bytes / steps, "comm/overhead_bytes": ledger.overhead}
         detailed |= {f"comm/bytes/{label}": entry.bytes for label, entry in ledger.entries.items() if entry.bytes}
     numbers = {**shown, **detailed, **quiet}
-    for name, value in numbers.items():
-        number = exact(value)
-        if not _private.log_again(module, name, number):
-            module.log(name, number, prog_bar=name in shown, on_step=True, on_epoch=False)
+    new = _private.log_again(module, {name: exact(value) for name, value in numbers.items()})
+    for name, number in new.items():
+        module.log(name, number, prog_bar=name in shown, on_step=True, on_epoch=False)
     return list(numbers)
 
 
 def exact(number: float) -> torch.Tensor:
     """A number for a log in double precision; single precision cannot count beyond 16 million bytes."""
-    return torch.tensor(number, dtype=torch.float64)
+    return torch.scalar_tensor(number, dtype=torch.float64)

@@ -171,6 +171,15 @@ class ReplicaStrategy(ReplicaEvaluation):
     consensus_class: type[ConsensusModel] = ConsensusModel
     writes = True
     """Whether this rank takes part in writing checkpoints."""
+    _has_local_steps = False
+    """Whether :meth:`_local_step` can take the steps in which no sync is due."""
+    _in_local_step = False
+    _device: torch.device | None = None
+
+    @property
+    def root_device(self) -> torch.device:
+        """The device of this rank. Kept during a fit: ``DDPStrategy`` reads the environment for every batch."""
+        return self._device or super().root_device
 
     # ------------------------------------------------------------------ start
 
@@ -216,6 +225,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         module, world = self.lightning_module, self.world
         assert module is not None
         assert world is not None
+        self._device = super().root_device
         world.ledger = Ledger()
         world.clock = LinkClock(self.link) if self.link is not None else None
         start.refuse_schedulers(self.plan, self.lr_scheduler_configs)
@@ -224,7 +234,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._resumed = self._checkpoints.restored
         if not self._resumed:
             self._share_start(module)
-        self._meter = Meter(world, self.link_step_seconds)
+        self._meter = Meter(trainer, world, self.link_step_seconds)
         self._connect()
         assert self.engine is not None
         self._begun = False
@@ -269,6 +279,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._changes, self._copies = Changes(module, self.engine), CopiesOfWeights()
         assert self._meter is not None
         self._gradients = GradientSync(self.engine, self._index, self._meter, self.precision_plugin)
+        measures = self.pace is not None or self.measure_every > 0
+        self._has_local_steps = self._gradients.idle and not (measures or self._index.several)
         if self.pacer is not None:
             self.pacer.engine = self.engine
 
@@ -312,6 +324,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         if not self._begun:
             self._begin_training()
         assert self._changes is not None
+        if self._in_local_step:
+            self._changes.begin()
+            return super().training_step(*args, **kwargs)
         if self.engine.is_late:
             return skipped_loss(self.root_device)
         self._changes.begin()
@@ -329,6 +344,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         assert engine is not None
         assert self._changes is not None
         assert self._gradients is not None
+        if self._has_local_steps and engine.rests:
+            return self._local_step(optimizer, closure, model or module, kwargs)
         index = self._index.position(_private.unwrap_optimizer(optimizer))
         clock = index == self.clock_index
         if self.pacer is not None and not self.pacer.takes_part:
@@ -350,6 +367,21 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._changes.stepped()
         if clock:
             self._sync_parameters(engine)
+        return out
+
+    def _local_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]) -> Any:
+        """Take a step between two rounds, which is only counted."""
+        assert self.engine is not None
+        assert self._changes is not None
+        assert self._meter is not None
+        self._in_local_step = True
+        try:
+            out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=closure, **options)
+        finally:
+            self._in_local_step = False
+        self._changes.stepped()
+        self.engine.count()
+        self._meter.stepped()
         return out
 
     def _sync_parameters(self, engine: Engine) -> None:
@@ -387,12 +419,12 @@ class ReplicaStrategy(ReplicaEvaluation):
     @property
     def logs(self) -> bool:
         """Whether :meth:`log_communication` has something to do after this batch."""
-        return self.engine is not None and self._meter is not None and self._meter.due(self._trainer, self.engine)
+        return self.engine is not None and self._meter is not None and self._meter.due(self.engine)
 
     def log_communication(self) -> None:
         """Log what the ledger has counted, where Lightning writes logs and at the end of an epoch."""
         if self.engine is not None and self._meter is not None and self.consensus is not None:
-            self._meter.log_if_due(self._trainer, self.engine, self.consensus.distance)
+            self._meter.log_if_due(self.engine, self.consensus.distance)
 
     # ------------------------------------------------------------------ failure and end
 
@@ -405,6 +437,7 @@ class ReplicaStrategy(ReplicaEvaluation):
             if callback in self._trainer.callbacks:
                 self._trainer.callbacks.remove(callback)
         self._around = ()
+        self._device = None
         if self.consensus is not None:
             self.consensus.hide()
         if self.engine is not None:
@@ -418,5 +451,5 @@ class ReplicaStrategy(ReplicaEvaluation):
     def __getstate__(self) -> dict[str, Any]:
         """The state without objects that cannot be pickled, for launchers that start new interpreters."""
         state = super().__getstate__()
-        state.update(_signal=None, _around=(), _gradients=None)
+        state.update(_signal=None, _around=(), _gradients=None, _meter=None)
         return state

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -83,12 +82,14 @@ class SeededLoader:
         Raises:
             StopIteration: the pass has ended.
         """
-        with self._stream.active() if draws else nullcontext():
-            try:
+        try:
+            if not draws:
                 return next(batches)
-            except StopIteration:
-                self._ended = True
-                raise
+            with self._stream.active():
+                return next(batches)
+        except StopIteration:
+            self._ended = True
+            raise
 
     def restart(self) -> None:
         """Let the next pass be the first of its epoch."""
