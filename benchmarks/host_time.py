@@ -1,29 +1,28 @@
 """Processor time of an optimizer step of a tiny model: what a strategy costs besides computing and waiting.
 
-``python -m benchmarks.host_time`` starts two processes that train eight layers of 64 x 64 with each method in turn, in many short
-runs. It prints the processor time of rank 0 per optimizer step (median), and the median of the ratios to DDP and to a single
-process in the same round. Other jobs on the machine change processor time much less than wall time.
+``python -m benchmarks.host_time`` trains eight layers of 64 x 64 with each method on two processes of its own. The methods take
+turns of 50 steps, so that changes of the machine's speed reach all alike. Each round starts new processes, because their places in
+memory change times by a few percent. It prints the processor time per optimizer step and rank, and its ratio to that of a
+baseline in the same turn: median and range of the rounds. Needs Linux.
 
 Methods: ``single`` (no communication), ``ddp`` (Lightning's DDPStrategy), ``gradients`` (the mean gradient), ``parameters``
 (averaged after every step), ``gossip``, ``int8`` (``compressed_ddp`` with int8), ``local`` (DiLoCo between two rounds). With AdamW:
-``ddp_adamw``, and the plans that send about one bit per parameter. ``--profile FILE`` writes what rank 0 does in all steps of the
-methods, for ``python -m pstats``.
+``ddp_adamw``, and the plans that send about one bit per parameter.
 
-Counted are steps after the first log, which takes some milliseconds once per fit.
+Each turn includes one step that is logged. The first two turns are not counted: the first log of a fit takes some milliseconds.
 """
 
 from __future__ import annotations
 
 import argparse
-import cProfile
 import json
-import logging
-import os
 import statistics
-import subprocess
 import sys
 import time
 import warnings
+from functools import partial
+from multiprocessing import get_context
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
@@ -33,11 +32,17 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
+from recipes.options import Options
+from recipes.processes import on_ranks
 
 METHODS = ("single", "ddp", "gradients", "parameters", "gossip", "int8", "local")
 WITH_ADAMW = ("ddp_adamw", "distributed_lion", "demo", "one_bit_adam", "dion", "efficient_adam", "drive")
 BASES = ("ddp", "single", "ddp_adamw")
 """Methods that others are compared with."""
+TURN = 50
+"""Steps of a turn; Lightning's default of ``log_every_n_steps``."""
+WARMUP = 2
+"""Turns that are not counted."""
 
 
 class Layers(L.LightningModule):
@@ -63,22 +68,18 @@ class Layers(L.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-class ProcessorTime(L.Callback):
-    """Processor time of ``steps`` steps after the first ``warmup``, of which one has to be logged: the first log takes long."""
+class Turns(L.Callback):
+    """Sends the processor time of each turn through a pipe, and waits there for the next turn."""
 
-    def __init__(self, warmup: int, steps: int, profile: cProfile.Profile | None) -> None:
-        self.warmup, self.steps, self.profile = warmup, steps, profile
-        self.start = self.end = 0.0
+    def __init__(self, pipe: Connection) -> None:
+        self.pipe = pipe
+        self.start = 0.0
 
     def on_train_batch_start(self, trainer: L.Trainer, module: L.LightningModule, batch: Any, index: int) -> None:
-        if index == self.warmup:
-            if self.profile is not None:
-                self.profile.enable()
+        if index % TURN == 0:
+            self.pipe.send(time.process_time() - self.start)
+            self.pipe.recv()
             self.start = time.process_time()
-        elif index == self.warmup + self.steps:
-            self.end = time.process_time()
-            if self.profile is not None:
-                self.profile.disable()
 
 
 def strategy(method: str) -> Any:
@@ -101,71 +102,95 @@ def strategy(method: str) -> Any:
     return dopt.ReplicaStrategy(plan=method)
 
 
-def run(method: str, args: argparse.Namespace, profile: cProfile.Profile | None) -> float:
-    """Seconds of processor time per optimizer step."""
+def fit(method: str, turns: int, pipes: list[Connection], rank: int) -> None:
+    """Train as one of two ranks; with ``single`` each on its own."""
+    warnings.simplefilter("ignore")
     torch.manual_seed(0)
-    timer = ProcessorTime(args.warmup, args.steps, profile)
+    devices = 1 if method == "single" else 2
     trainer = L.Trainer(
-        accelerator="cpu", devices=1 if method == "single" else 2, strategy=strategy(method), max_epochs=1, logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, callbacks=[timer],
-        log_every_n_steps=args.log_every,
+        accelerator="cpu", devices=devices, strategy=strategy(method), max_epochs=1, logger=False,
+        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, callbacks=[Turns(pipes[rank])],
+        log_every_n_steps=TURN,
     )  # fmt: skip
-    steps = args.warmup + args.steps + 1
-    data: Any = torch.randn(steps * (1 if method == "single" else 2), 8, 64)
+    data: Any = torch.randn((turns * TURN + 1) * devices, 8, 64)
     trainer.fit(Layers(method in WITH_ADAMW), DataLoader(data, batch_size=None))
-    return (timer.end - timer.start) / args.steps
 
 
-def worker(args: argparse.Namespace) -> None:
-    torch.set_num_threads(1)
-    warnings.filterwarnings("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    first = os.environ["RANK"] == "0"
-    environment = dict(os.environ)
-    profile = cProfile.Profile(time.process_time) if args.profile and first else None
-    times: dict[str, list[float]] = {method: [] for method in args.methods}
-    for _ in range(args.rounds):
-        for method in args.methods:
-            os.environ.update(environment)  # Lightning removes some after a fit
-            times[method].append(run(method, args, profile))
-    if first:
-        report(times, args)
-        if profile is not None:
-            profile.dump_stats(args.profile)
+class Fit:
+    """The two processes of a method, which train only when asked to."""
+
+    def __init__(self, method: str, turns: int) -> None:
+        context = get_context("fork")
+        self.method = method
+        self.pipes, theirs = zip(*(context.Pipe() for _ in range(2)), strict=True)
+        self.launcher = context.Process(target=on_ranks, args=(partial(fit, method, turns, list(theirs)), 2))
+        self.launcher.start()
+
+    def start_turn(self) -> None:
+        for pipe in self.pipes:
+            pipe.send(None)
+
+    def seconds(self) -> float:
+        """Wait for the end of the turn, and return its processor time per step and rank."""
+        for pipe in self.pipes:
+            if pipe not in wait([pipe, self.launcher.sentinel]):
+                raise SystemExit(f"{self.method} has failed")
+        return statistics.mean(pipe.recv() for pipe in self.pipes) / TURN
 
 
-def report(times: dict[str, list[float]], args: argparse.Namespace) -> None:
-    bases = [base for base in BASES if base in times]
-    print(f"{'method':<18}{'us/step':>10}" + "".join(f"{'/ ' + base:>23}" for base in bases))
+def one_round(methods: list[str], turns: int) -> dict[str, list[float]]:
+    """Seconds per step in each turn, by method."""
+    fits = [Fit(method, WARMUP + turns) for method in methods]
+    times: dict[str, list[float]] = {method: [] for method in methods}
+    try:
+        for one in fits:
+            one.seconds()  # until it has started
+        for _ in range(WARMUP + turns):
+            for one in fits:
+                one.start_turn()
+                times[one.method].append(one.seconds())
+    finally:
+        for one in fits:
+            one.launcher.kill()
+            one.launcher.join()
+    return {method: values[WARMUP:] for method, values in times.items()}
+
+
+def ratios(rounds: list[dict[str, list[float]]], method: str, base: str) -> list[float]:
+    """For each round, the median of the ratios of its turns."""
+    return [statistics.median(a / b for a, b in zip(times[method], times[base], strict=True)) for times in rounds]
+
+
+def report(rounds: list[dict[str, list[float]]], path: Path | None) -> None:
+    bases = [base for base in BASES if base in rounds[0]]
+    print(f"{'method':<18}{'us/step':>10}" + "".join(f"{'/ ' + base:>25}" for base in bases))
     rows = {}
-    for method, values in times.items():
-        rows[method] = {"us": 1e6 * statistics.median(values)}
-        line = f"{method:<18}{rows[method]['us']:>10.0f}"
-        for base in bases:
-            ratios = [a / b for a, b in zip(values, times[base], strict=True)]
-            rows[method][base] = statistics.median(ratios)
-            line += f"{rows[method][base]:>8.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        print(line)
-    if args.json:
-        Path(args.json).write_text(json.dumps(rows, indent=1))
+    for method in rounds[0]:
+        microseconds = 1e6 * statistics.median(seconds for times in rounds for seconds in times[method])
+        found = {base: [round(ratio, 3) for ratio in ratios(rounds, method, base)] for base in bases}
+        rows[method] = {"us": round(microseconds), **found}
+        cells = (f"{statistics.median(own):>10.3f} ({min(own):.2f} to {max(own):.2f})" for own in found.values())
+        print(f"{method:<18}{microseconds:>10.0f}{''.join(cells)}")
+    if path is not None:
+        lines = ",\n".join(f"{json.dumps(method)}: {json.dumps(row)}" for method, row in rows.items())
+        path.write_text(f"{{\n{lines}\n}}\n")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = Options(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--methods", nargs="+", default=[*METHODS, *WITH_ADAMW], choices=[*METHODS, *WITH_ADAMW])
-    parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--warmup", type=int, default=60)
-    parser.add_argument("--log-every", type=int, default=50, help="log_every_n_steps of the Trainer")
-    parser.add_argument("--profile", default="", help="file for the profile of rank 0")
-    parser.add_argument("--json", default="", help="file for the numbers")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--turns", type=int, default=10, help="per round")
+    parser.add_argument("--json", type=Path, help="file for the ratios of all rounds")
     args = parser.parse_args()
-    if "RANK" in os.environ:
-        worker(args)
-        return
-    launch = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node=2", "--standalone"]
-    command = [*launch, "-m", "benchmarks.host_time", *sys.argv[1:]]
-    subprocess.run(command, env=dict(os.environ, OMP_NUM_THREADS="1"), check=True)
+    for option in ("rounds", "turns"):
+        if getattr(args, option) < 1:
+            parser.error(f"--{option} {getattr(args, option)}: must be at least 1")
+    rounds = []
+    for number in range(args.rounds):
+        print(f"round {number + 1} of {args.rounds}", file=sys.stderr, flush=True)
+        rounds.append(one_round(list(dict.fromkeys(args.methods)), args.turns))
+    report(rounds, args.json)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Benchmarks keep the results of long trainings."""
+"""Benchmarks keep the results of long trainings, and time methods in turns."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import host_time
 from benchmarks.runs import Result, Runs
 
 
@@ -25,3 +26,11 @@ def test_only_what_is_missing_is_trained(tmp_path: Path) -> None:
     assert trained == [(9, 0), (1, 0), (2, 0), (1, 1), (1, 2)]
     with pytest.raises(SystemExit, match="has steps=5, not 6"):
         Runs(path, {"steps": 6})
+
+
+def test_host_time_compares_methods_in_turns() -> None:
+    times = host_time.one_round(["single", "local"], 2)
+    assert [len(turns) for turns in times.values()] == [2, 2]
+    assert all(seconds > 0 for turns in times.values() for seconds in turns)
+    rounds = [{"a": [2.0, 9.0, 6.0], "b": [1.0, 1.0, 2.0]}, {"a": [1.0], "b": [2.0]}]
+    assert host_time.ratios(rounds, "a", "b") == [3.0, 0.5]
