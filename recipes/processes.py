@@ -6,6 +6,7 @@ that is safe (Linux), and several ``Trainer`` objects can fit one after the othe
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import pickle
@@ -65,6 +66,7 @@ def _end_with_parent() -> None:
 
 
 def _serve(job: Callable[[int], T], rank: int, n: int, folder: str) -> None:
+    gc.freeze()  # deleting process groups of the parent here would wait for threads that only the parent has
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the process that started this one ends it
     threading.Thread(target=_end_with_parent, daemon=True).start()
     os.environ["LOCAL_RANK"] = str(rank)
