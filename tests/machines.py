@@ -50,6 +50,7 @@ def machines(n: int, shape: str = "") -> Iterator[list[str]]:
 def move(machine: str, store: Path, rank: int, n: int) -> None:
     """Put this rank on a machine, with a new process group of all ``n`` that meet in the file ``store``."""
     if dist.is_initialized():
+        dist.barrier()  # other ranks may still be connecting
         dist.destroy_process_group()
     with open(f"/run/netns/{machine}") as namespace:
         assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0

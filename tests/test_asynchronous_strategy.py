@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import time
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +139,7 @@ class Ridge(LightningModule):
         return DataLoader([self.data(self.global_rank)] * 150, batch_size=None)
 
     def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
+        time.sleep(0.005)  # longer than an exchange: late exchanges slow convergence down
         return (self.net(batch[0]) - batch[1]).square().mean() / 2
 
     def configure_optimizers(self) -> torch.optim.Optimizer:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -107,6 +108,7 @@ class Careless(Regressor):
         self.scale = 1.0 + 0.1 * random.random()  # training_step needs this hook
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        time.sleep(0.01)  # long enough to hide messages, on any machine
         loss = self.scale * self.loss(batch) * (1 + 0.01 * torch.rand((), generator=self.noise))
         self.losses.append(loss.detach())
         self.error.update(loss.detach())
