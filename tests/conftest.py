@@ -15,8 +15,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from functools import cache
-from importlib import metadata
 from multiprocessing import connection, get_context
 from pathlib import Path
 from typing import Any
@@ -27,26 +25,35 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.fabric.utilities import registry
 
 from lightning_dopt import ProcessGroupWorld
+from tests import startup
+from tests.full import FULL
 
-gc.set_threshold(20_000, 5, 5)  # collecting tests creates millions of objects that all stay
+gc.disable()  # collecting tests creates millions of objects that all stay
+os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
 with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-# Each Trainer searches all installed packages for callbacks.
-metadata.entry_points = registry.entry_points = cache(metadata.entry_points)
+if not FULL:
+    startup.skip_idle_work()
 torch.set_num_threads(1)
 # Autograd counts devices at its first backward. Compilers register some, after which processes that are forked could not train.
 torch.zeros(1, requires_grad=True).sum().backward()
 
 
 LONG = """
-conformance docs recipes_run trainer_resume failure elastic trainer_pipeline gpu_program restart_points requeue cli readme notebooks
-sharded_strategy resume_parts recipes_gossip nccl_rules chaos plans gossip_memories systems bilevel compressed_gradients lost_peers
-corrections budgets federated engine_invariants topology_contract namespaces trainer_gossip trainer_checkpoints
+failure conformance docs recipes_run gossip_memories requeue bilevel trainer_resume systems chaos engine_invariants
+compress_compiled lost_peers trainer_pipeline resume_parts notebooks restart_points devices plans cli async_local recipes_gossip
+budgets worlds namespaces compressed_gradients comm_health nccl_rules sharded_strategy elastic row_stochastic sharded
+trainer_checkpoints corrections asynchronous_processes sharded_nodes federated leave_out trainer_evaluation pipeline_torch lowrank
+two_sites trainer_local_learning trainer_gossip places trainer_own_steps trainer_strategies gossip wire trainer_steps
+recipes_federated trainer_compression trainer_zeroth_order transport stiefel gpu_program readme trainer_bilevel
+trainer_pipeline_models topology_contract topology_weights compress
 """
-"""The files that take longest, in this order: whoever got one of them last would keep all others waiting."""
+"""Long files and those that start processes, in this order: a worker that got one last would keep all others waiting.
+
+Files that mostly wait for timeouts alternate with files that compute, so that no core is idle.
+"""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,9 +67,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: places.get(item.path.stem, len(places)))
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector away from modules and tests: it would search them again and again."""
+    if len(session.items) > 20:
+        startup.warm_up()
+    gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000, 5, 5)
+    gc.enable()
 
 
 def _seed() -> None:
@@ -117,6 +129,7 @@ class _Pool:
 
     def run(self, function: Callable[..., Any], args: tuple[Any, ...], timeout: float) -> list[Any]:
         job = pickle.dumps((function, args))
+        self._signal(signal.SIGCONT)
         for pipe in self.pipes:
             pipe.send_bytes(job)
         answers = self._collect(time.monotonic() + timeout)
@@ -126,7 +139,13 @@ class _Pool:
             failed.update({rank: f"gave no answer within {timeout} s\n{self._stack(rank)}" for rank in missing})
             self.close()
             raise AssertionError("\n".join(f"rank {rank}: {text}" for rank, text in sorted(failed.items())))
+        self._signal(signal.SIGSTOP)  # a thread of each gloo group wakes up every 10 ms, even without messages
         return [answers[rank][1] for rank in range(len(self.pipes))]
+
+    def _signal(self, number: int) -> None:
+        for process in self.processes:
+            if process.is_alive():
+                os.kill(process.pid, number)
 
     def _collect(self, deadline: float) -> dict[int, tuple[bool, Any]]:
         """The answers until all are there, the time is up, or two seconds after the first failure."""
@@ -171,6 +190,16 @@ def ranks() -> Iterator[Callable[..., list[Any]]]:
     :class:`ProcessGroupWorld`. If a rank raises, or does not answer in time, the ranks are killed and the test fails
     with that rank's traceback; the next call starts new ones.
     """
+    yield from _pools()
+
+
+@pytest.fixture(scope="module")
+def module_ranks() -> Iterator[Callable[..., list[Any]]]:
+    """:func:`ranks` with processes that end with the test file, for tests that leave traces in them."""
+    yield from _pools()
+
+
+def _pools() -> Iterator[Callable[..., list[Any]]]:
     pools: dict[int, _Pool] = {}
 
     def call(function: Callable[..., Any], n: int = 4, *args: Any, timeout: float = 60.0) -> list[Any]:

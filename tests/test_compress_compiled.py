@@ -86,8 +86,13 @@ def test_the_expressions_say_what_the_tiles_do(c: Compressor, switches: Any, mon
 
 
 @pytest.mark.filterwarnings("error:DOPT_COMPILE")
-def test_compiled_loops_give_the_same_bits(switches: Any) -> None:
+def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiler takes longer than most files of tests: all loops with ``FULL=1``."""
+    from torch._inductor import config
+
+    if not FULL:
+        monkeypatch.setattr(config.cpp, "vec_isa_ok", True)  # else a new interpreter tries each instruction set
+        monkeypatch.setattr(config, "cpp_cache_precompile_headers", False, raising=False)  # pays off for more loops
     loops = {Int8(64, stochastic=True): {"peaks", "dithered", "add_codes"}}
     if FULL:
         loops |= {

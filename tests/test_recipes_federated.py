@@ -20,7 +20,8 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, comparison.O
     given, _, data = heterogeneity.parse(
         ["--workers=4", "--steps=20", f"--methods={','.join(CHOSEN)}", f"--out={out}"], federated.methods(), "federated"
     )
-    with mock.patch.object(heterogeneity, "plot", side_effect=ImportError):  # test_recipes_gossip.py looks at pictures
+    no_plot = mock.patch.object(heterogeneity, "plot", side_effect=ImportError)  # see test_recipes_gossip.py
+    with no_plot, mock.patch.object(comparison, "TESTED", 32):
         found = heterogeneity.run(given, [federated.methods()[name] for name in CHOSEN], data)
     assert Path(out, "results.json").exists()
     return {o.name: o for o in found}

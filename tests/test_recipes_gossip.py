@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import jsonargparse
 import pytest
@@ -80,7 +81,8 @@ SMALL = (1 * 16 * 9 + 16) + (16 * 32 * 9 + 32) + (32 * 4 * 4 * 10 + 10)  # param
 def outcomes(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, comparison.Outcome], Path]:
     out = tmp_path_factory.mktemp("heterogeneity")
     chosen = "centralized,dsgd,relay_sgd,tracking_int8"
-    found = heterogeneity.main(["--workers=4", "--steps=6", f"--methods={chosen}", "--seed=1", f"--out={out}"])
+    with mock.patch.object(comparison, "TESTED", 128):
+        found = heterogeneity.main(["--workers=4", "--steps=6", f"--methods={chosen}", "--seed=1", f"--out={out}"])
     return {o.name: o for o in found}, out
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +17,7 @@ import lightning_dopt as dopt
 from tests.conformance.page import PAGE, page
 from tests.conformance.rows import ROWS, Row, Run
 from tests.full import FULL
-from tests.trainer_tools import flat, on_ranks
+from tests.trainer_tools import flat, quiet
 
 EXACT = "exact mean"
 STRATEGIES: dict[str, Callable[[], Any]] = {
@@ -43,24 +44,27 @@ def measured(row: Row, strategy: Callable[[], Any], rank: int, folder: Path) -> 
     return flat(module), run.seen
 
 
+def work(world: dopt.ProcessGroupWorld, name: str, folder: Path) -> dict[str, Any]:
+    """One rank's results of a row, by strategy."""
+    os.environ["LOCAL_RANK"] = str(world.rank)
+    quiet()
+    row, found = ROWS[name], {}
+    if row.ddp:
+        ddp = lambda: DDPStrategy(process_group_backend="gloo", find_unused_parameters=True)  # noqa: E731
+        found["ddp"] = measured(row, ddp, world.rank, folder / "ddp")
+    for strategy in chosen_for(name):
+        try:
+            found[strategy] = measured(row, STRATEGIES[strategy], world.rank, folder / strategy)
+        except Exception as error:
+            raise AssertionError(f"{name} with {strategy}") from error
+    return found
+
+
 @pytest.mark.parametrize("name", ROWS)
-def test_it_works_as_with_ddp(name: str, tmp_path: Path) -> None:
+def test_it_works_as_with_ddp(name: str, tmp_path: Path, module_ranks: Callable[..., list[Any]]) -> None:
     row = ROWS[name]
     chosen = chosen_for(name)
-
-    def work(rank: int) -> dict[str, Any]:
-        found = {}
-        if row.ddp:
-            ddp = lambda: DDPStrategy(process_group_backend="gloo", find_unused_parameters=True)  # noqa: E731
-            found["ddp"] = measured(row, ddp, rank, tmp_path / "ddp")
-        for strategy in chosen:
-            try:
-                found[strategy] = measured(row, STRATEGIES[strategy], rank, tmp_path / strategy)
-            except Exception as error:
-                raise AssertionError(f"{name} with {strategy}") from error
-        return found
-
-    ranks = on_ranks(work, timeout=100.0)
+    ranks = module_ranks(work, 2, name, tmp_path, timeout=100.0)
     shutil.rmtree(tmp_path, ignore_errors=True)
     for strategy in chosen:
         weights, seen = ranks[0][strategy]
