@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from trainer_tools import Regressor, Trace, adam, flat, mlp, on_ranks, regression, sgd, shares, trainer
 
-from lightning_dopt import Identity, Int8, Plan, ReplicaStrategy, Sync, TopK, plans
+from lightning_dopt import DiLoCoStrategy, Identity, Int8, Plan, ReplicaStrategy, Sync, TopK, plans
 
 pytestmark = pytest.mark.trainer
 
@@ -187,6 +187,33 @@ def test_local_steps_count_optimizer_steps() -> None:
             for row, want in zip(rows, expected, strict=True):
                 torch.testing.assert_close(row, want[rank], rtol=1e-12, atol=1e-12)
         assert (expected[0][0] - expected[0][1]).abs().max() > 1e-3
+
+
+class Writes(Regressor):
+    """Replaces its weights in the middle of the second round of four steps, unseen by autograd."""
+
+    def __init__(self) -> None:
+        super().__init__(optimizer=lambda parameters: torch.optim.AdamW(parameters, lr=1e-3), decay=0.9)
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        if self.global_step == 5:
+            for parameter in self.parameters():
+                parameter.data.fill_(2.0)
+
+
+def test_weights_written_between_two_rounds_stay() -> None:
+    """Taken for progress, they would be extrapolated by the outer momentum. ``measure_every`` makes all steps go the long way."""
+
+    def job(rank: int) -> list[Tensor]:
+        traces = [Trace() for _ in range(3)]
+        strategies = ["ddp", DiLoCoStrategy(4), DiLoCoStrategy(4, measure_every=1000)]
+        for trace, strategy in zip(traces, strategies, strict=True):
+            trainer(strategy, max_epochs=3, callbacks=[trace]).fit(Writes(), regression())
+        return [trace.stacked() for trace in traces]
+
+    for ddp, diloco, measured in on_ranks(job):
+        torch.testing.assert_close(diloco[5:], ddp[5:], rtol=0, atol=0.02)
+        assert torch.equal(diloco, measured)
 
 
 class TwoNets(LightningModule):
