@@ -1,23 +1,21 @@
-"""What local updates lose at equal tokens: held-out loss of DDP and of methods of the DiLoCo family, by length of training.
+"""Loss of local updates at equal tokens: DDP, methods of the DiLoCo family, and methods with one bit per parameter.
 
-``python -m benchmarks.equal_tokens`` trains a byte-level transformer on the Python standard library with simulated workers, which
-compute what processes do, once for each arm and seed, and prints the loss of the mean model. Inner optimizer AdamW, warm-up and
-cosine decay; DDP and DiLoCo have the inner learning rate of 3e-3 and 6e-3 that was better over 2000 steps, all others DiLoCo's.
-``--plot FILE`` draws losses by step, ``--json FILE`` keeps them. Deterministic on one machine; one arm of 6000 steps takes about
-seven minutes on a core.
+``python -m benchmarks.equal_tokens`` trains a byte-level transformer on the Python standard library with simulated ranks, which
+compute what processes do, once for each method and seed, and prints the held-out loss of the mean model. Inner optimizer AdamW,
+warm-up and cosine decay; DDP and DiLoCo have the inner learning rate of 3e-3 and 6e-3 that was better over 2000 steps, all others
+DiLoCo's. Deterministic on one machine; one training of 6000 steps takes about seven minutes on a core. Several processes with
+different ``--methods`` may share the file of ``--json``.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 from collections.abc import Callable, Iterable
-from concurrent.futures import ProcessPoolExecutor
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from itertools import cycle
-from multiprocessing import get_context
 from pathlib import Path
 
 import torch
@@ -25,10 +23,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from benchmarks.budgets import Text, loss
+from benchmarks.runs import Result, Runs, Tuned
 from lightning_dopt import ErrorFeedback, Plan, Simulation, Sync, plans
 from lightning_dopt.compress import E3M0
 from lightning_dopt.optim import Combined
 from recipes.llm.model import ByteGPT, warmup_cosine
+from recipes.options import Options
 from recipes.plots import color_of
 
 PIECES = 10
@@ -36,11 +36,11 @@ PIECES = 10
 
 
 @dataclass(frozen=True)
-class Arm:
+class Method:
     """A way to train.
 
     Args:
-        plan: What workers exchange, by steps per round.
+        plan: Returns the plan, given the steps per round.
         lr: Inner learning rate at its peak.
         muon: Whether Muon trains the matrices of the blocks, with steps as long as those of AdamW, which trains the rest.
     """
@@ -50,29 +50,29 @@ class Arm:
     muon: bool = False
 
 
-ARMS = {
-    "DDP": Arm(lambda every: Plan([Sync(what="gradients")]), 3e-3),
-    "DiLoCo": Arm(lambda every: plans.diloco(every, 0.5, 0.5), 6e-3),
-    "Streaming E3M0": Arm(
+METHODS = {
+    "DDP": Method(lambda every: Plan([Sync(what="gradients")]), 3e-3),
+    "DiLoCo": Method(lambda every: plans.diloco(every, 0.5, 0.5), 6e-3),
+    "Streaming E3M0": Method(
         lambda every: plans.streaming_diloco(
             every, 2, 3, 0.5, 0.5, 0.5, "balanced", codec=ErrorFeedback(E3M0()), transport="two_phase"
         ),
         6e-3,
     ),
-    "DiLoCo E3M0": Arm(lambda every: plans.diloco(every, 0.5, 0.5, codec=ErrorFeedback(E3M0())), 6e-3),
-    "SparseLoCo": Arm(lambda every: plans.sparseloco(every), 6e-3),
-    "MuLoCo": Arm(lambda every: plans.muloco(every, 0.5, 0.5), 6e-3, muon=True),
-    "IsoLoCo": Arm(lambda every: plans.isoloco(every, 0.5, 0.5), 6e-3),
-    "Local SGD": Arm(plans.local_sgd, 6e-3),
-    "QSR": Arm(lambda every: plans.qsr(0.0175, every, warmup=600), 6e-3),  # a longer one than there is changes little
-    "AdLoCo": Arm(lambda every: plans.adloco([[0, 1], [2, 3]], every, merge_every=20), 6e-3),
-    "DiLoCoX": Arm(lambda every: plans.dilocox(every, 16, outer_momentum=0.3), 6e-3),
-    "DRIVE": Arm(lambda every: plans.drive(two_phase=True), 6e-3),
-    "Efficient-Adam": Arm(lambda every: plans.efficient_adam(), 6e-3),
-    "1-bit Adam": Arm(lambda every: plans.one_bit_adam(300), 3e-3),
-    "Lion": Arm(lambda every: plans.distributed_lion(beta2=0.95), 1e-3),
-    "DeMo": Arm(lambda every: plans.demo(), 2.5e-3),
-    "Dion": Arm(lambda every: plans.dion(rank=32), 6e-3),
+    "DiLoCo E3M0": Method(lambda every: plans.diloco(every, 0.5, 0.5, codec=ErrorFeedback(E3M0())), 6e-3),
+    "SparseLoCo": Method(lambda every: plans.sparseloco(every), 6e-3),
+    "MuLoCo": Method(lambda every: plans.muloco(every, 0.5, 0.5), 6e-3, muon=True),
+    "IsoLoCo": Method(lambda every: plans.isoloco(every, 0.5, 0.5), 6e-3),
+    "Local SGD": Method(plans.local_sgd, 6e-3),
+    "QSR": Method(lambda every: plans.qsr(0.0175, every, warmup=600), 6e-3),  # longer than needed: changes little
+    "AdLoCo": Method(lambda every: plans.adloco([[0, 1], [2, 3]], every, merge_every=20), 6e-3),
+    "DiLoCoX": Method(lambda every: plans.dilocox(every, 16, outer_momentum=0.3), 6e-3),
+    "DRIVE": Method(lambda every: plans.drive(two_phase=True), 6e-3),
+    "Efficient-Adam": Method(lambda every: plans.efficient_adam(), 6e-3),
+    "1-bit Adam": Method(lambda every: plans.one_bit_adam(300), 3e-3),
+    "Lion": Method(lambda every: plans.distributed_lion(beta2=0.95), 1e-3),
+    "DeMo": Method(lambda every: plans.demo(), 2.5e-3),
+    "Dion": Method(lambda every: plans.dion(rank=32), 6e-3),
 }
 
 
@@ -83,7 +83,7 @@ class Training:
         args: ``layers`` and ``width`` of the model, ``workers``, and the ``steps`` of the learning rate schedule.
         lr: Inner learning rate at its peak.
         seed: Seed of weights and batches.
-        muon: See :class:`Arm`.
+        muon: See :class:`Method`.
     """
 
     def __init__(self, args: argparse.Namespace, lr: float, seed: int, muon: bool = False) -> None:
@@ -114,6 +114,11 @@ class Training:
         self.optimizer_state = run.optimizers[0].state_dict()
         return run.bytes[0]
 
+    def result(self, sent: int) -> Result:
+        """The losses so far, and the bytes that a rank sent."""
+        losses = [round(value, 4) for value in self.losses]
+        return {"loss": losses[-1], "bytes": sent, "losses": losses}
+
     def _mean(self, run: Simulation) -> dict[str, Tensor]:
         return {name: run.stacked(name).detach().mean(0) for name in self.weights}
 
@@ -137,18 +142,30 @@ class Training:
         return Combined(torch.optim.Muon(hidden, lr=self.lr, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"), adamw)
 
 
-def train(arm: Arm, args: argparse.Namespace, seed: int) -> tuple[list[float], int]:
-    """Held-out losses of the mean model after each tenth of the steps, and the bytes that a rank sent."""
-    training = Training(args, args.lr or arm.lr, seed, arm.muon)
-    sent = training.run(arm.plan(args.sync_every), args.workers, args.steps)
-    return training.losses, sent
+def train(method: Method, args: argparse.Namespace, lr: float, seed: int) -> Result:
+    """Train one method with one seed."""
+    training = Training(args, lr, seed, method.muon)
+    return training.result(training.run(method.plan(args.sync_every), args.workers, args.steps))
 
 
-def _job(name: str, args: argparse.Namespace, seed: int) -> tuple[list[float], int]:
-    return train(ARMS[name], args, seed)
+def table(rows: dict[str, Tuned], setting: str) -> str:
+    """One line per method, in Markdown.
+
+    Args:
+        rows: Results by method. The first is the baseline.
+        setting: Heading of the column of settings.
+    """
+    name, base = next(iter(rows.items()))
+    lines = [f"| method | {setting} | loss | against {name} | MB per rank | times fewer |", "|" + 6 * "---|"]
+    for name, row in rows.items():
+        sent = row.results[0]["bytes"]
+        fewer = f"{base.results[0]['bytes'] / sent:,.0f}" if sent else "-"
+        more = 100 * (row.loss / base.loss - 1)
+        lines.append(f"| {name} | {row.setting} | {row} | {more:+.1f} % | {sent / 1e6:,.1f} | {fewer} |")
+    return "\n".join(lines)
 
 
-def plot(found: dict[str, list[list[float]]], steps: int, path: str) -> None:
+def plot(rows: dict[str, Tuned], steps: int, path: str) -> None:
     """Mean loss by step, from the second measurement on."""
     import matplotlib
 
@@ -157,7 +174,8 @@ def plot(found: dict[str, list[list[float]]], steps: int, path: str) -> None:
 
     figure, panel = plt.subplots(figsize=(7, 4.2))
     places = [steps // PIECES * (k + 1) for k in range(PIECES)]
-    for (name, curves), style in zip(found.items(), cycle(["o-", "s--", "^:"])):
+    for (name, row), style in zip(rows.items(), cycle(["o-", "s--", "^:"])):
+        curves = [result["losses"] for result in row.results]
         losses = [statistics.mean(values) for values in zip(*curves, strict=True)]
         panel.plot(places[1:], losses[1:], style, color=color_of(name), label=name)
     panel.set(xlabel="steps, with equal batches per rank", ylabel="held-out loss (nats per byte)")
@@ -168,46 +186,32 @@ def plot(found: dict[str, list[list[float]]], steps: int, path: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=list(ARMS), metavar="ARM")
+    parser = Options(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=list(METHODS), metavar="METHOD")
     parser.add_argument("--steps", type=int, default=6000)
     parser.add_argument("--sync-every", type=int, default=8, help="steps per round")
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--layers", type=int, default=2)
     parser.add_argument("--width", type=int, default=96, help="96 with 2 layers: 0.25 million parameters")
-    parser.add_argument(
-        "--lr", type=float, default=0.0, help="inner learning rate of all arms instead of each one's own"
-    )
+    parser.add_argument("--lr", type=float, nargs="+", help="inner learning rates, of which the first seed chooses")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--processes", type=int, default=1, help="trainings at a time")
-    parser.add_argument("--json", default="", metavar="FILE")
-    parser.add_argument("--plot", default="", metavar="FILE")
+    parser.add_argument("--json", type=Path, help="keeps results; what it has is not trained again")
+    parser.add_argument("--plot", metavar="FILE")
     args = parser.parse_args()
     if args.steps < PIECES or args.steps % PIECES:
         parser.error(f"--steps {args.steps}: must be a multiple of {PIECES}")
-    for option in ("sync_every", "workers", "layers", "width", "seeds", "processes"):
+    for option in ("sync_every", "workers", "layers", "width", "seeds"):
         if getattr(args, option) < 1:
             parser.error(f"--{option.replace('_', '-')} {getattr(args, option)}: must be at least 1")
-    found: dict[str, list[list[float]]] = {name: [] for name in args.arms}
-    sent = dict.fromkeys(args.arms, 0)
-    with ProcessPoolExecutor(args.processes, mp_context=get_context("spawn")) as pool:
-        jobs = [(name, pool.submit(_job, name, args, seed)) for seed in range(args.seeds) for name in args.arms]
-        for name, job in jobs:
-            losses, sent[name] = job.result()
-            found[name].append(losses)
-            print(f"{name}, seed {len(found[name]) - 1}: {found[name][-1][-1]:.4f}", flush=True)
-    base = [curve[-1] for curve in found.get("DDP", [])]
-    print(f"\n{'arm':<16}{'losses':<32}{'mean':>8}{'more than DDP':>16}{'MB sent':>10}")
-    for name, curves in found.items():
-        ends = [curve[-1] for curve in curves]
-        more = f"{100 * (statistics.mean(ends) / statistics.mean(base) - 1):+.2f} %" if base and name != "DDP" else ""
-        print(
-            f"{name:<16}{' '.join(f'{x:.4f}' for x in ends):<32}{statistics.mean(ends):>8.4f}{more:>16}{sent[name] / 1e6:>10.1f}"
-        )
-    if args.json:
-        Path(args.json).write_text(json.dumps({"options": vars(args), "losses": found, "bytes": sent}, indent=1))
+    options = ("steps", "sync_every", "workers", "layers", "width")
+    runs = Runs(args.json, {name: getattr(args, name) for name in options})
+    rows = {}
+    for name in args.methods:
+        method = METHODS[name]
+        rows[name] = runs.tuned(name, args.lr or [method.lr], args.seeds, partial(train, method, args))
+    print(table(rows, "inner rate"))
     if args.plot:
-        plot(found, args.steps, args.plot)
+        plot(rows, args.steps, args.plot)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """DiLoCo as in its paper: data parallel training first, then long rounds. Loss at equal tokens, and bytes.
 
 ``python -m benchmarks.long_rounds`` trains the byte GPT of :mod:`benchmarks.equal_tokens` as DDP does for ``--dense`` steps.
-All methods continue from there: DDP, one rank alone, and DiLoCo with 4-bit messages and error feedback. The first seed chooses
-DiLoCo's outer learning rate and momentum. Bytes are those after the dense steps.
+All methods continue from there: DDP, one rank alone, DiLoCo with 4-bit messages and error feedback, and with the first
+``--sync-every`` its eager variant, in which a message travels for a whole round. The first seed chooses the
+outer learning rate and momentum. Bytes are those after the dense steps.
 """
 
 from __future__ import annotations
@@ -12,13 +13,15 @@ from copy import deepcopy
 from functools import cache, partial
 from pathlib import Path
 
-from benchmarks.equal_tokens import PIECES, Training, plot
+from benchmarks.equal_tokens import PIECES, Training, plot, table
 from benchmarks.runs import Result, Runs, Tuned
 from lightning_dopt import ErrorFeedback, Int4, Plan, Sync, plans
 from recipes.options import Options
 
 OUTER = [(0.7, 0.9), (0.7, 0.5), (1.0, 0.0)]
 """Outer learning rate and momentum: the paper's, less momentum, and the plain average."""
+OUTER_EAGER = [(0.4, 0.5), (0.7, 0.5)]
+"""The same for eager updates: the default rate of ``eager_diloco``, and DiLoCo's."""
 
 
 def compare(args: argparse.Namespace) -> dict[str, Tuned]:
@@ -33,13 +36,14 @@ def compare(args: argparse.Namespace) -> dict[str, Tuned]:
 
     def train(plan: Plan, ranks: int, seed: int) -> Result:
         training = deepcopy(pretrained(seed))
-        sent = training.run(plan, ranks, args.steps)
-        losses = [round(loss, 4) for loss in training.losses]
-        return {"loss": losses[-1], "bytes": sent, "losses": losses}
+        return training.result(training.run(plan, ranks, args.steps))
 
     def diloco(every: int, outer: tuple[float, float], seed: int) -> Result:
         plan = plans.diloco(every, *outer, nesterov=outer[1] > 0, codec=ErrorFeedback(Int4()))
         return train(plan, args.workers, seed)
+
+    def eager(every: int, outer: tuple[float, float], seed: int) -> Result:
+        return train(plans.eager_diloco(every, *outer, codec=ErrorFeedback(Int4())), args.workers, seed)
 
     options = ("steps", "dense", "workers", "layers", "width", "lr")
     runs = Runs(args.json, {name: getattr(args, name) for name in options})
@@ -47,20 +51,11 @@ def compare(args: argparse.Namespace) -> dict[str, Tuned]:
     for every in args.sync_every:
         name = f"DiLoCo, rounds of {every}"
         rows[name] = runs.tuned(name, OUTER, args.seeds, partial(diloco, every))
+    every = args.sync_every[0]
+    name = f"eager updates, rounds of {every}"
+    rows[name] = runs.tuned(name, OUTER_EAGER, args.seeds, partial(eager, every))
     rows["one rank"] = runs.tuned("one rank", ["-"], args.seeds, lambda _, seed: train(Plan([]), 1, seed))
     return rows
-
-
-def table(rows: dict[str, Tuned]) -> str:
-    """One line per method, in Markdown."""
-    ddp = rows["DDP"]
-    lines = ["| method | outer rate, momentum | loss | against DDP | MB per rank | times fewer |", "|" + 6 * "---|"]
-    for name, row in rows.items():
-        sent = row.results[0]["bytes"]
-        fewer = f"{ddp.results[0]['bytes'] / sent:,.0f}" if sent else "-"
-        more = 100 * (row.loss / ddp.loss - 1)
-        lines.append(f"| {name} | {row.setting} | {row} | {more:+.1f} % | {sent / 1e6:,.1f} | {fewer} |")
-    return "\n".join(lines)
 
 
 def main() -> None:
@@ -82,9 +77,9 @@ def main() -> None:
         if every < 1 or (args.steps - args.dense) % every:
             parser.error(f"--sync-every {every}: must divide the {args.steps - args.dense} steps after the dense ones")
     rows = compare(args)
-    print(table(rows))
+    print(table(rows, "outer rate, momentum"))
     if args.plot:
-        plot({name: [result["losses"] for result in row.results] for name, row in rows.items()}, args.steps, args.plot)
+        plot(rows, args.steps, args.plot)
 
 
 if __name__ == "__main__":
