@@ -23,12 +23,12 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy
 import pytest
+import startup
 import torch
 import torch.distributed as dist
+from full import FULL
 
 from lightning_dopt import ProcessGroupWorld
-from tests import startup
-from tests.full import FULL
 
 gc.disable()  # collecting tests creates millions of objects that all stay
 os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups

@@ -20,9 +20,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 from torch.optim import Optimizer
+from trainer_tools import Regressor, regression, trainer
 
 from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy
-from tests.trainer_tools import Regressor, regression, trainer
 
 LAZY = (
     "sklearn.datasets",
