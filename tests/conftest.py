@@ -1,4 +1,4 @@
-"""Real ranks for tests: processes that stay alive for the whole session, so that a test costs milliseconds."""
+"""Real ranks for tests: processes that stay alive for a whole file, so that a test costs milliseconds."""
 
 from __future__ import annotations
 
@@ -129,7 +129,6 @@ class _Pool:
 
     def run(self, function: Callable[..., Any], args: tuple[Any, ...], timeout: float) -> list[Any]:
         job = pickle.dumps((function, args))
-        self._signal(signal.SIGCONT)
         for pipe in self.pipes:
             pipe.send_bytes(job)
         answers = self._collect(time.monotonic() + timeout)
@@ -139,13 +138,7 @@ class _Pool:
             failed.update({rank: f"gave no answer within {timeout} s\n{self._stack(rank)}" for rank in missing})
             self.close()
             raise AssertionError("\n".join(f"rank {rank}: {text}" for rank, text in sorted(failed.items())))
-        self._signal(signal.SIGSTOP)  # a thread of each gloo group wakes up every 10 ms, even without messages
         return [answers[rank][1] for rank in range(len(self.pipes))]
-
-    def _signal(self, number: int) -> None:
-        for process in self.processes:
-            if process.is_alive():
-                os.kill(process.pid, number)
 
     def _collect(self, deadline: float) -> dict[int, tuple[bool, Any]]:
         """The answers until all are there, the time is up, or two seconds after the first failure."""
@@ -182,24 +175,15 @@ class _Pool:
             process.join()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def ranks() -> Iterator[Callable[..., list[Any]]]:
     """``ranks(function, n, *args)``: the results of ``function(world, *args)`` on ``n`` gloo ranks, in rank order.
 
     The function must be importable by name (module level), arguments and results picklable. Every call gets a fresh
     :class:`ProcessGroupWorld`. If a rank raises, or does not answer in time, the ranks are killed and the test fails
-    with that rank's traceback; the next call starts new ones.
+    with that rank's traceback; the next call starts new ones. They end with the test file, because a thread of
+    each gloo group wakes up every 10 ms, even without messages.
     """
-    yield from _pools()
-
-
-@pytest.fixture(scope="module")
-def module_ranks() -> Iterator[Callable[..., list[Any]]]:
-    """:func:`ranks` with processes that end with the test file, for tests that leave traces in them."""
-    yield from _pools()
-
-
-def _pools() -> Iterator[Callable[..., list[Any]]]:
     pools: dict[int, _Pool] = {}
 
     def call(function: Callable[..., Any], n: int = 4, *args: Any, timeout: float = 60.0) -> list[Any]:
@@ -207,8 +191,8 @@ def _pools() -> Iterator[Callable[..., list[Any]]]:
             pools[n] = _Pool(n)
         try:
             return pools[n].run(function, args, timeout)
-        except AssertionError:
-            del pools[n]
+        except BaseException:
+            pools.pop(n).close()
             raise
 
     yield call

@@ -61,19 +61,19 @@ def work(world: dopt.ProcessGroupWorld, name: str, folder: Path) -> dict[str, An
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_it_works_as_with_ddp(name: str, tmp_path: Path, module_ranks: Callable[..., list[Any]]) -> None:
+def test_it_works_as_with_ddp(name: str, tmp_path: Path, ranks: Callable[..., list[Any]]) -> None:
     row = ROWS[name]
     chosen = chosen_for(name)
-    ranks = module_ranks(work, 2, name, tmp_path, timeout=100.0)
+    results = ranks(work, 2, name, tmp_path, timeout=100.0)
     shutil.rmtree(tmp_path, ignore_errors=True)
     for strategy in chosen:
-        weights, seen = ranks[0][strategy]
-        theirs, also = ranks[1][strategy]
+        weights, seen = results[0][strategy]
+        theirs, also = results[1][strategy]
         assert bool(weights.isfinite().all()), strategy
         assert torch.equal(weights, theirs), f"{strategy}: ranks end with different models"
         assert seen == pytest.approx(also) if all(isinstance(v, float) for v in seen.values()) else seen == also
         if row.ddp:
-            expected, as_ddp = ranks[0]["ddp"]
+            expected, as_ddp = results[0]["ddp"]
             assert {k: v for k, v in seen.items() if not isinstance(v, float)} == {
                 k: v for k, v in as_ddp.items() if not isinstance(v, float)
             }, strategy
