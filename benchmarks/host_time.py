@@ -113,7 +113,8 @@ def fit(method: str, turns: int, pipes: list[Connection], rank: int) -> None:
         log_every_n_steps=TURN,
     )  # fmt: skip
     data: Any = torch.randn((turns * TURN + 1) * devices, 8, 64)
-    trainer.fit(Layers(method in WITH_ADAMW), DataLoader(data, batch_size=None))
+    loader = DataLoader(data, batch_size=None, shuffle=True)  # on several ranks Lightning shuffles in any case
+    trainer.fit(Layers(method in WITH_ADAMW), loader)
 
 
 class Fit:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 from inside import gradient_lanes
-from lightning.pytorch import LightningModule
+from lightning.pytorch import Callback, LightningDataModule, LightningModule
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
@@ -405,3 +406,48 @@ def test_batch_norm_statistics() -> None:
             torch.testing.assert_close(answer[k][1], end[rank], rtol=1e-12, atol=1e-12)
             assert answer[k][2] == 2 * (size + (8 * 16 if policy == "average" else 0))
         assert (rows[-1][0, -16:] - rows[-1][1, -16:]).abs().max() > 1e-3
+
+
+# ---------------------------------------------------------------------- hooks that move batches
+
+
+@pytest.mark.parametrize("hook", ["transfer_batch_to_device", "on_after_batch_transfer"])
+def test_hooks_that_move_batches_are_called_as_with_ddp(hook: str) -> None:
+    """Those of the module, of a data module, and one that a callback sets during the fit."""
+
+    def doubled(self: Any, batch: list[Tensor], *_: Any) -> list[Tensor]:
+        return [2 * tensor for tensor in batch]
+
+    class Data(LightningDataModule):
+        def train_dataloader(self) -> Any:
+            return regression()
+
+    class SetsHook(Callback):
+        def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+            setattr(pl_module, hook, partial(doubled, pl_module))
+
+    cases = [
+        (Regressor, Data, []),
+        (type("Custom", (Regressor,), {hook: doubled}), Data, []),
+        (Regressor, type("Custom", (Data,), {hook: doubled}), []),
+        (Regressor, Data, [SetsHook()]),
+    ]
+
+    def weights(strategy: Any, module: Any, data: Any, callbacks: list[Callback]) -> Tensor:
+        trainer(strategy, max_epochs=2, callbacks=list(callbacks)).fit(module, datamodule=data)
+        return flat(module)
+
+    def job(rank: int) -> list[list[Tensor]]:
+        return [
+            [
+                weights(strategy, module(), data(), callbacks)
+                for strategy in ("ddp", ReplicaStrategy(Sync(what="gradients")))
+            ]
+            for module, data, callbacks in cases
+        ]
+
+    for plain, *changed in on_ranks(job):
+        assert torch.equal(*plain)
+        for ddp, ours in changed:
+            assert torch.equal(ddp, ours)
+            assert not torch.equal(ours, plain[1])

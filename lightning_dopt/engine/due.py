@@ -40,7 +40,9 @@ class Due:
     def may_be_due(self, sync: Sync, step: int) -> bool:
         """Whether the sync belongs to this step, or is measured at it; yes while the length of its round is unknown."""
         when = sync.when
-        return step >= self.ends.get(repr(when), 0) if when.in_rounds else when.due(step)
+        if self._in_rounds and when.in_rounds:
+            return step >= self.ends.get(repr(when), 0)
+        return when.due(step)
 
     def begin_rounds(self, step: int) -> None:
         """If rounds of unequal length begin with the coming step, ask the schedules how long they are."""

@@ -14,6 +14,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt.lightning import LightningModule
+
 
 def replace_sigterm(
     trainer: Any, on_signal: Callable[[int, object], None], before_batch: Callable[[], None]
@@ -78,6 +80,24 @@ def layer_sync(strategy: Any) -> object | None:
 def unwrap_optimizer(optimizer: Any) -> Any:
     """The torch optimizer inside a ``LightningOptimizer`` (or the optimizer itself)."""
     return getattr(optimizer, "_optimizer", optimizer)
+
+
+_TRANSFER = {
+    name: getattr(LightningModule, name, None)
+    for name in ("transfer_batch_to_device", "on_after_batch_transfer", "_apply_batch_transfer_handler")
+}
+
+
+def has_transfer_hooks(owner: Any) -> bool:
+    """Whether a module or a data module changes how batches are moved to the device.
+
+    ``is_overridden`` takes as long as the hooks themselves. The private method is the one that calls them.
+    """
+    for name, default in _TRANSFER.items():
+        hook = getattr(owner, name, None)
+        if hook is not None and getattr(hook, "__func__", None) is not default:
+            return True
+    return False
 
 
 def is_compiled(module: Any) -> bool:
@@ -187,8 +207,9 @@ def rest(trainer: Any, names: list[str]) -> None:
     After every batch Lightning reads all numbers that were logged in the epoch. The Trainer's dictionaries of metrics keep them.
     """
     hook = trainer.lightning_module._current_fx_name
+    results = trainer._results or {}
     for name in names:
-        metric = (trainer._results or {}).get(f"{hook}.{name}")
+        metric = results.get(f"{hook}.{name}")
         if metric is not None:
             metric.has_reset = True
 

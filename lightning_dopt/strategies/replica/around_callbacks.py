@@ -33,24 +33,19 @@ class Hooks(Protocol):
         """At the end of an epoch."""
 
 
-class FewHooks(Callback):
-    """A callback without the hooks of every batch: Lightning skips hooks that are not callable, which saves 5 us each."""
-
-    on_train_batch_start: Any = None  # strategies have this one
-    on_before_zero_grad: Any = None
-    on_before_backward: Any = None
-    on_after_backward: Any = None
-    on_before_optimizer_step: Any = None
-    on_train_batch_end: Any = None
-
-
-class BeforeCallbacks(FewHooks):
+class BeforeCallbacks(Callback):
     """The first callback of a fit, so that weights which callbacks swap in for validation replace those of the strategy.
 
     Args:
         strategy: Of this fit.
         gradients: Whether something is done with gradients.
     """
+
+    # Lightning skips hooks that are not callable, which saves 5 us each.
+    on_train_batch_start: Any = None
+    on_before_zero_grad: Any = None
+    on_before_backward: Any = None
+    on_before_optimizer_step: Any = None
 
     def __init__(self, strategy: Hooks, gradients: bool) -> None:
         self.strategy = strategy
@@ -72,6 +67,7 @@ class BeforeCallbacks(FewHooks):
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Swap in the consensus model."""
         self.strategy.before_validation()
+        trainer.callbacks.append(AfterCallbacks(self.strategy))
 
     def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Log the distance between replicas."""
@@ -82,8 +78,8 @@ class BeforeCallbacks(FewHooks):
         self.strategy.after_epoch()
 
 
-class AfterCallbacks(FewHooks):
-    """The last callback of a fit.
+class AfterCallbacks(Callback):
+    """The last callback at the start of a validation. It then removes itself, because each callback costs time in every batch.
 
     Args:
         strategy: Of this fit.
@@ -94,4 +90,10 @@ class AfterCallbacks(FewHooks):
 
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Average what callbacks have swapped in."""
+        trainer.callbacks.remove(self)
         self.strategy.after_validation_callbacks()
+
+
+def remove_callbacks(trainer: Any) -> None:
+    """Remove the callbacks of this file from a Trainer."""
+    trainer.callbacks[:] = [c for c in trainer.callbacks if not isinstance(c, BeforeCallbacks | AfterCallbacks)]

@@ -24,13 +24,13 @@ from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.lightning import (
     Accelerator,
-    Callback,
     CheckpointIO,
     ClusterEnvironment,
     LightningModule,
     Precision,
     TrainerFn,
     TrainerStatus,
+    move_data_to_device,
 )
 from lightning_dopt.pace import LocalSteps
 from lightning_dopt.plan import Plan, Sync
@@ -38,7 +38,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks
+from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.consensus import ConsensusModel
@@ -165,7 +165,6 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._checkpoints = ReplicaCheckpoints(self)
         self._copies = CopiesOfWeights()
         self._gradients: GradientSync | None = None
-        self._around: tuple[Callback, ...] = ()
         self._silent = False
 
     consensus_class: type[ConsensusModel] = ConsensusModel
@@ -250,9 +249,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         late = self.plan.overlaps or self.leave_out > 0
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
         assert self._gradients is not None
-        self._around = (BeforeCallbacks(self, not self._gradients.idle), AfterCallbacks(self))
-        trainer.callbacks.insert(0, self._around[0])
-        trainer.callbacks.append(self._around[1])
+        trainer.callbacks.insert(0, BeforeCallbacks(self, not self._gradients.idle))
         if self.evaluate == "consensus":
             start.warn_of_averages(self.plan, self.world_size, trainer.callbacks)
 
@@ -311,6 +308,15 @@ class ReplicaStrategy(ReplicaEvaluation):
         module, steps = self.lightning_module, self._trainer.estimated_stepping_batches
         known = steps > 0 and module is not None and module.automatic_optimization
         self._silent = start.warn_of_silence(self.engine, steps if known else math.inf, self.world_size)
+
+    def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
+        """Move a batch to the device. Skips Lightning's default hooks for that, which take 2 % of a small model's step."""
+        module: Any = self.lightning_module
+        if self._device is None:
+            return super().batch_to_device(batch, device, dataloader_idx)
+        if _private.has_transfer_hooks(module) or _private.has_transfer_hooks(module.trainer.datamodule):
+            return super().batch_to_device(batch, device, dataloader_idx)
+        return move_data_to_device(batch, device or self._device)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the syncs that come before the forward pass, then the module's training step."""
@@ -433,10 +439,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.fitting and self._trainer.state.status == TrainerStatus.RUNNING:
             self.end_training()
         self._end_watch()
-        for callback in self._around:
-            if callback in self._trainer.callbacks:
-                self._trainer.callbacks.remove(callback)
-        self._around = ()
+        if self.lightning_module is not None:
+            remove_callbacks(self._trainer)
         self._device = None
         if self.consensus is not None:
             self.consensus.hide()
@@ -451,5 +455,5 @@ class ReplicaStrategy(ReplicaEvaluation):
     def __getstate__(self) -> dict[str, Any]:
         """The state without objects that cannot be pickled, for launchers that start new interpreters."""
         state = super().__getstate__()
-        state.update(_signal=None, _around=(), _gradients=None, _meter=None)
+        state.update(_signal=None, _gradients=None, _meter=None)
         return state
