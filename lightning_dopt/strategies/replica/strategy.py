@@ -439,7 +439,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.fitting and self._trainer.state.status == TrainerStatus.RUNNING:
             self.end_training()
         self._end_watch()
-        if self.lightning_module is not None:
+        if self._device is not None:  # a fit was set up
             remove_callbacks(self._trainer)
         self._device = None
         if self.consensus is not None:
