@@ -1,5 +1,10 @@
 # Everything a newcomer needs is `make run` and `make test`. Each installs into .venv first; a second call starts at once.
-PYTHON ?= python3
+# pyenv builds Python without optimizations, which slows down the tests. So the system's Python takes its place if that has the
+# same version, venv and headers. `make PYTHON=...` chooses.
+version = $(shell $(1) -c "import ensurepip, sys; print(*sys.version_info[:2], sep='.')" 2>/dev/null)
+PYENV = $(findstring pyenv,$(shell command -v python3))
+SYSTEM = $(and $(wildcard /usr/bin/python3-config),$(filter $(call version,python3),$(call version,/usr/bin/python3)))
+PYTHON ?= $(if $(and $(PYENV),$(SYSTEM)),/usr/bin/python3,python3)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed

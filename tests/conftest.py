@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+gc.disable()  # importing torch and collecting tests create millions of objects that all stay
 
 import numpy
 import pytest
@@ -30,7 +31,6 @@ from full import FULL
 
 from lightning_dopt import ProcessGroupWorld
 
-gc.disable()  # collecting tests creates millions of objects that all stay
 os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
 with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
