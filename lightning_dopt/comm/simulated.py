@@ -49,13 +49,8 @@ class _SimulatedPending(Pending):
     def wait(self) -> Any:
         """See :meth:`Pending.wait`."""
         world, operation = self.world, self.operation
-        missing = sorted(set(range(world.size)) - set(operation.inputs))
-        failed = world.network.failed if world.links is not None and world.links.continues else set()
-        if set(missing) - failed:
-            raise SyncError(
-                f"rank {world.rank}, step {world.step}, sync '{self.label}': "
-                f"rank(s) {', '.join(map(str, missing))} did not take part in this {operation.kind}"
-            )
+        if len(operation.inputs) < world.size:
+            self._refuse_missing()
         result = self.finish(operation)
         if world.clock is not None:
             posted = operation.posted  # an exchange waits for its sources only
@@ -66,6 +61,17 @@ class _SimulatedPending(Pending):
         if operation.waited == len(operation.inputs):
             del world.network.operations[self.index]
         return result
+
+    def _refuse_missing(self) -> None:
+        """Raise ``SyncError`` unless all ranks that have not started the operation have failed and may be missing."""
+        world, operation = self.world, self.operation
+        missing = sorted(set(range(world.size)) - set(operation.inputs))
+        failed = world.network.failed if world.links is not None and world.links.continues else set()
+        if set(missing) - failed:
+            raise SyncError(
+                f"rank {world.rank}, step {world.step}, sync '{self.label}': "
+                f"rank(s) {', '.join(map(str, missing))} did not take part in this {operation.kind}"
+            )
 
 
 class SimulatedWorld(World):
