@@ -42,13 +42,13 @@ torch.zeros(1, requires_grad=True).sum().backward()
 
 
 LONG = """
-failure conformance docs recipes_run gossip_memories requeue bilevel trainer_resume systems chaos engine_invariants
-compress_compiled lost_peers trainer_pipeline resume_parts notebooks restart_points devices plans cli async_local recipes_gossip
-budgets worlds namespaces compressed_gradients comm_health nccl_rules sharded_strategy elastic row_stochastic sharded
-trainer_checkpoints corrections asynchronous_processes sharded_nodes federated leave_out trainer_evaluation pipeline_torch lowrank
-two_sites trainer_local_learning trainer_gossip places trainer_own_steps trainer_strategies gossip wire trainer_steps
-recipes_federated trainer_compression trainer_zeroth_order transport stiefel gpu_program readme trainer_bilevel
-trainer_pipeline_models topology_contract topology_weights compress
+failure conformance docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans devices
+compress_compiled trainer_pipeline chaos budgets cli resume_parts lost_peers recipes_gossip compressed_gradients
+restart_points notebooks row_stochastic trainer_resume corrections comm_health topology_contract compress worlds
+sharded_strategy gossip async_local federated nccl_rules stiefel elastic topology_weights namespaces sharded
+trainer_checkpoints asynchronous_processes sharded_nodes leave_out trainer_evaluation pipeline_torch lowrank two_sites
+trainer_local_learning trainer_gossip places trainer_own_steps trainer_strategies wire trainer_steps recipes_federated
+trainer_compression trainer_zeroth_order transport gpu_program readme trainer_bilevel trainer_pipeline_models
 """
 """Long files and those that start processes, in this order: a worker that got one last would keep all others waiting.
 

@@ -182,8 +182,9 @@ def slow_answers(world: ProcessGroupWorld) -> int:
     gossip.start()
     for _ in range(50 if world.rank == 0 else 0):
         gossip.local_step()
+    before = gossip.meetings
     dist.barrier()
-    held = gossip.meetings
+    held = before if world.rank == 0 else gossip.meetings  # meetings continue, so rank 1 must look later
     gossip.local_step()
     gossip.stop()
     assert gossip.meetings == 51

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,10 @@ def test_notebook_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert text.count(long) == 1
         text = text if FULL else text.replace(long, short)
     notebook = nbformat.reads(text, 4)
-    nbclient.NotebookClient(notebook, timeout=200, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    client = nbclient.NotebookClient(notebook, timeout=200, resources={"metadata": {"path": str(tmp_path)}})
+    with tempfile.TemporaryDirectory() as sockets:  # ranks of other tests can take a port before the kernel binds it
+        client.config.KernelManager.merge({"transport": "ipc", "ip": f"{sockets}/kernel"})
+        client.execute()
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
