@@ -310,7 +310,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._silent = start.warn_of_silence(self.engine, steps if known else math.inf, self.world_size)
 
     def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
-        """Move a batch to the device. Skips Lightning's default hooks for that, which take 2 % of a small model's step."""
+        """Move a batch to the device. Skips Lightning's default hooks for that: 1 to 2 % of a small model's step."""
         module: Any = self.lightning_module
         if self._device is None:
             return super().batch_to_device(batch, device, dataloader_idx)
