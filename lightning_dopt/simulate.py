@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -14,6 +15,7 @@ from lightning_dopt.comm.links import REST, OnLostPeer
 from lightning_dopt.comm.simulated import SimulatedWorld, lockstep
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.pace import LocalSteps, Turns
 from lightning_dopt.plan import Plan
 
@@ -86,7 +88,7 @@ class Simulation:
                 replica,
                 world,
                 lr=_lr_of(opt),
-                optimizer_state=_state_of(opt, replica),
+                optimizer_state=partial(state_tensor, opt, replica),
                 optimizers=[opt],
                 offload=offload,
             )
@@ -180,7 +182,3 @@ def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:
 
 def _lr_of(optimizer: Optimizer) -> Callable[[str], float]:
     return lambda name: float(optimizer.param_groups[0]["lr"])
-
-
-def _state_of(optimizer: Optimizer, replica: Replica) -> Callable[[str, str], Tensor]:
-    return lambda name, key: optimizer.state[replica[name]][key]

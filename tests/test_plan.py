@@ -501,3 +501,9 @@ def test_outer_momentum_over_pairs_warns_beyond_the_bound() -> None:
 def test_presets_name_their_own_options(make: Callable[[], Plan], line: str) -> None:
     with pytest.raises(ValueError, match=line):
         make()
+
+
+def test_a_simulation_names_the_states_of_an_optimizer_that_lacks_the_one_to_average() -> None:
+    simulation = mosaic_simulation(Plan([Sync(), Sync(what=OptimizerState("exp_avg"))]), 2)
+    with pytest.raises(ValueError, match=r"^OptimizerState\(key='exp_avg'\): SGD keeps \['momentum_buffer'\] for "):
+        simulation.run(1)

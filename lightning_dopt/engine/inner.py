@@ -122,3 +122,16 @@ class InnerOptimizers:
         for handle in self._handles:
             handle.remove()
         self._handles = []
+
+
+def state_tensor(optimizer: Optimizer, parameters: Mapping[str, Tensor], name: str, key: str) -> Tensor:
+    """Return the optimizer's state ``key`` of the parameter ``name``.
+
+    Raises:
+        ValueError: it has no such state; the error lists those that it has.
+    """
+    found = optimizer.state.get(parameters[name], {}).get(key)
+    if not isinstance(found, Tensor):
+        known = sorted({k for s in optimizer.state.values() for k, v in s.items() if isinstance(v, Tensor) and v.dim()})
+        raise ValueError(f"OptimizerState(key={key!r}): {type(optimizer).__name__} keeps {known} for {name!r}")
+    return found

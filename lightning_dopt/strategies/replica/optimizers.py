@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.lightning import rank_zero_warn
 
 
@@ -90,20 +91,8 @@ class OptimizerIndex:
         return float(optimizer.param_groups[group]["lr"]) if optimizer is not None else 0.0
 
     def state(self, name: str, key: str) -> Tensor:
-        """A state tensor of the clock optimizer.
-
-        Raises:
-            ValueError: it has no such state, listing what it has.
-        """
-        optimizer = self.optimizers[self.clock]
-        state = optimizer.state.get(self.trainable[name], {})
-        if not isinstance(state.get(key), Tensor):
-            known = sorted(
-                {k for s in optimizer.state.values() for k, v in s.items() if isinstance(v, Tensor) and v.dim()}
-            )
-            raise ValueError(f"OptimizerState(key={key!r}): {type(optimizer).__name__} keeps {known} for {name!r}")
-        found: Tensor = state[key]
-        return found
+        """A state tensor of the clock optimizer; see :func:`state_tensor`."""
+        return state_tensor(self.optimizers[self.clock], self.trainable, name, key)
 
 
 class CopiesOfWeights:
