@@ -5,6 +5,7 @@ Received data is loaded with ``weights_only=True``, so that no code from another
 
 from __future__ import annotations
 
+import codecs
 import io
 import pathlib
 import pickle
@@ -24,6 +25,7 @@ _scalar: Any = np.float64(0).__reduce__()[0]
 _array: Any = np.empty(0).__reduce__()[0]
 _dtypes = {type(np.dtype(code)) for code in np.typecodes["AllInteger"] + np.typecodes["AllFloat"] + "?SU"}
 torch.serialization.add_safe_globals([type(pathlib.Path()), np.ndarray, np.dtype, _scalar, _array, *_dtypes])
+torch.serialization.add_safe_globals([codecs.encode])  # pickle writes bytes with it, which torch 2.4 refuses
 
 
 def _device(group: dist.ProcessGroup | None) -> torch.device:
