@@ -170,3 +170,17 @@ def failed_round(world: ProcessGroupWorld, during: str) -> Tensor:
 def test_after_a_failed_round_replicas_are_at_the_last_agreement(ranks: Ranks, during: str) -> None:
     """The message is formed in the weights, so the failed sum may have replaced them."""
     assert all(torch.equal(weights, torch.full((100,), 3.0)) for weights in ranks(failed_round, 2, during))
+
+
+def closed_at_once(world: ProcessGroupWorld) -> bool:
+    for _ in range(30):
+        other = ProcessGroupWorld()
+        other.all_gather(torch.zeros(9, dtype=torch.uint8), "bytes").wait()
+        other.all_reduce(torch.zeros(9), "sum").wait()
+        other.close()
+    return other.closed
+
+
+def test_a_world_closes_while_gloo_still_frees_tensors(ranks: Ranks) -> None:
+    """With torch 2.4 that can be a deadlock."""
+    assert all(ranks(closed_at_once, 3))

@@ -228,8 +228,10 @@ class ProcessGroupWorld(PointToPoint):
             part.close()
         self.parts = {}
         if not self.closed:
+            backend = _cpu_backend(self.group)
             dist.destroy_process_group(self.group)
             del self.group  # the strategy may exist until the next garbage collection
+            del backend
         self.closed = True
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> ProcessGroupWorld:
@@ -485,6 +487,17 @@ def _new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None)
     """Create a process group. Collective."""
     with batch_threads() if (backend or dist.get_backend()) == "gloo" else nullcontext():
         return dist.new_group(ranks, timeout=timeout, backend=backend)
+
+
+def _cpu_backend(group: dist.ProcessGroup) -> object:
+    """Return a reference that lets gloo outlive its group; ``None`` for other backends, or if the private method is gone.
+
+    With torch 2.4 a group holds the GIL while it waits for gloo's threads to end, and these need the GIL to free their last
+    tensors. Deleting gloo itself releases the GIL.
+    """
+    if dist.get_backend(group) != "gloo" or not hasattr(group, "_get_backend"):
+        return None
+    return group._get_backend(torch.device("cpu"))
 
 
 def _device_of(kept: object) -> torch.device | None:
