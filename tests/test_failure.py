@@ -194,10 +194,6 @@ def test_a_failed_save_leaves_the_one_before(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- SIGTERM
 
 
-@pytest.mark.skipif(
-    Version(lightning.__version__) < Version("2.5.2"),
-    reason="Lightning broadcasts SIGTERM since 2.5.2; before, ranks stop alone",
-)
 @pytest.mark.trainer
 @pytest.mark.parametrize("late", [False, True])
 def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
@@ -216,10 +212,6 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
     assert steps == {11} if not late else steps in ({8}, {11}, {12})  # one meeting later than rank 0 got the signal
 
 
-@pytest.mark.skipif(
-    Version(lightning.__version__) < Version("2.5.2"),
-    reason="Lightning broadcasts SIGTERM since 2.5.2; before, ranks stop alone",
-)
 @pytest.mark.trainer
 def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stop_signal, "STOP_EARLY", SOON)
@@ -253,10 +245,6 @@ def test_an_error_within_backward_is_told_and_the_run_saved(tmp_path: Path) -> N
     assert len([p for p in tmp_path.rglob("*") if p.is_file()]) == 3
 
 
-@pytest.mark.skipif(
-    Version(lightning.__version__) < Version("2.5.2"),
-    reason="Lightning broadcasts SIGTERM since 2.5.2; before, ranks stop alone",
-)
 @pytest.mark.trainer
 def test_sigterm_to_rank_0_alone_stops_all() -> None:
     ended = run(fit(Troubled(terminate, 0, 5), plans.local_sgd(4), 3), 3)
@@ -542,7 +530,7 @@ def test_what_the_backend_said_is_short() -> None:
 
 @pytest.mark.skipif(
     Version(lightning.__version__) < Version("2.5.2"),
-    reason="Lightning broadcasts SIGTERM since 2.5.2; before, ranks stop alone",
+    reason="Lightning broadcasts SIGTERM since 2.5.2",
 )
 def test_lightning_and_torch_still_have_the_private_names() -> None:
     from torch.distributed import distributed_c10d

@@ -6,13 +6,11 @@ import math
 import warnings
 from typing import Any
 
-import lightning
 import pytest
 import torch
 from lightning.pytorch import Callback, callbacks
 from lightning.pytorch.callbacks import ModelCheckpoint, TQDMProgressBar
 from lightning.pytorch.loggers import Logger
-from packaging.version import Version
 from test_trainer_resume import same_from
 from torch import Tensor, nn
 from trainer_tools import Regressor, Trace, adam, counted_calls, fit, flat, on_ranks, regression, sgd, trainer
@@ -264,10 +262,6 @@ def test_virtual_time_with_steps_of_given_length(plan: Plan) -> None:
         assert got == want
 
 
-@pytest.mark.skipif(
-    Version(lightning.__version__) < Version("2.5.2"),
-    reason="Lightning broadcasts SIGTERM since 2.5.2; before, ranks stop alone",
-)
 def test_a_local_step_calls_nothing_in_torch_distributed() -> None:
     """Neither the engine nor Lightning's broadcast per batch; a communicating step does."""
     plans_ = {

@@ -10,13 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import lightning
 import pytest
 import torch
 from broken import Processes, Troubled, crash, die, terminate
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
-from packaging.version import Version
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import SumMetric
@@ -667,10 +665,7 @@ def test_a_stage_that_fails_is_named(what: Any, tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(
-    Version(lightning.__version__) < Version("2.5.2") or "save_on_exception" not in SAVER,
-    reason="Lightning broadcasts SIGTERM since 2.5.2, and saves on exceptions since 2.6",
-)
+@pytest.mark.skipif("save_on_exception" not in SAVER, reason="Lightning saves on exceptions since 2.6")
 @pytest.mark.filterwarnings("ignore")
 def test_sigterm_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     """Rank 0 is told to stop; all stages stop at the same step and write what they have."""

@@ -24,17 +24,23 @@ def replace_sigterm(
 
     Lightning (since 2.5.2) broadcasts a flag on the default group before every batch. That synchronizes ranks that train
     alone, and hides errors. It also broadcasts inside the signal handler, which deadlocks if one rank waits for another when
-    the signal arrives. Call this before Lightning registers its handlers, as in ``Strategy.setup``. Returns a function that
-    undoes the change.
+    the signal arrives. Older versions have no broadcast; there ``before_batch`` runs at the same place, before a batch is loaded.
+    Call this before Lightning registers its handlers, as in ``Strategy.setup``. Returns a function that undoes the change.
     """
     loop, connector = trainer.fit_loop.epoch_loop, trainer._signal_connector
-    if not hasattr(loop, "_broadcast_sigterm_tensor"):  # Lightning before 2.5.2 only notes the signal
-        return lambda: None
-    loop._broadcast_sigterm_tensor = before_batch
+    name = "_broadcast_sigterm_tensor" if hasattr(loop, "_broadcast_sigterm_tensor") else "advance"
+    usual = getattr(loop, name)
+
+    def advance(*args: Any) -> None:
+        if trainer.world_size > 1:
+            before_batch()
+        usual(*args)
+
+    setattr(loop, name, advance if name == "advance" else before_batch)
     connector._sigterm_notifier_fn = on_signal
 
     def undo() -> None:
-        vars(loop).pop("_broadcast_sigterm_tensor", None)
+        vars(loop).pop(name, None)
         vars(connector).pop("_sigterm_notifier_fn", None)
 
     return undo
@@ -55,11 +61,6 @@ def replace_requeue(
         return lambda: None, lambda: None
     connector._slurm_sigusr_handler_fn = on_warning
     return lambda: usual(signal.SIGUSR1, None), lambda: vars(connector).pop("_slurm_sigusr_handler_fn", None)
-
-
-def broadcasts_before_batches(trainer: Any) -> bool:
-    """Whether Lightning has the broadcast before every batch that :func:`replace_sigterm` replaces."""
-    return hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
 
 
 def received_sigterm(trainer: Any) -> None:

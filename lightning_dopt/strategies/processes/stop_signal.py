@@ -69,8 +69,6 @@ class StopSignal:
         self._signaled: float | None = None
         self.agreed = False
         """Whether all ranks have agreed to stop."""
-        self.called = _private.broadcasts_before_batches(trainer)
-        """Whether Lightning calls :meth:`before_batch`; older versions do not."""
         self._undo = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         self._interrupted = False
         several = trainer.world_size > 1 and threading.current_thread() is threading.main_thread()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 
@@ -56,11 +56,6 @@ class Agreement(Collectives):
     def _trains_alone(self) -> bool:
         """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
         return False
-
-    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Ask all ranks whether to stop, with versions of Lightning that do not call the signal handler themselves."""
-        if self._signal is not None and not self._signal.called:
-            self._signal.before_batch()
 
     def _syncs_next(self) -> bool:
         engine = self.engine

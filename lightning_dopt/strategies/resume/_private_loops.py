@@ -161,6 +161,12 @@ def validation_due(trainer: Trainer) -> Iterator[None]:
         counts.ready, counts.started = counts.ready - 1, counts.started - 1
 
 
+def validation_unfinished(trainer: Trainer) -> bool:
+    """Whether the restored checkpoint was saved during a validation, or within :func:`validation_due`."""
+    counts: Any = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total
+    return bool(counts.ready > counts.completed)
+
+
 def forget_restart(trainer: Trainer) -> None:
     """Start the next epoch as if nothing had been restored."""
     loop: Any = trainer.fit_loop

@@ -272,7 +272,8 @@ def _settle_loops(trainer: Trainer, state: dict[str, Any]) -> None:
     staged = loops.has_stages(trainer)
     if state["epoch"] is None:
         return
-    if state["ended"] and (not staged or _coming_epoch(trainer) > state["epoch"]):
+    begins_next = _coming_epoch(trainer) > state["epoch"] or not (staged or loops.validation_unfinished(trainer))
+    if state["ended"] and begins_next:
         _settle_before_epoch(trainer, state["epoch"] + 1)
     elif not staged:
         loops.forget_restart_of_epochs(trainer)
