@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from versions import SHARDS
 
 from tests.chaos.trials import Trials
 
@@ -11,7 +12,12 @@ from tests.chaos.trials import Trials
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "event"),
-    [("diloco", "kill one"), ("compressed_ddp", "Ctrl-C"), ("gossip", "full disk"), ("sharded", "SIGTERM")],
+    [
+        ("diloco", "kill one"),
+        ("compressed_ddp", "Ctrl-C"),
+        ("gossip", "full disk"),
+        pytest.param("sharded", "SIGTERM", marks=SHARDS),
+    ],
 )
 def test_an_attack_loses_nothing(name: str, event: str) -> None:
     assert Trials(seed=1).run(name, event) == ""

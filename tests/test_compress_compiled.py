@@ -92,7 +92,8 @@ def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.Mo
 
     if not FULL:
         monkeypatch.setattr(config.cpp, "vec_isa_ok", True)  # else a new interpreter tries each instruction set
-        monkeypatch.setattr(config, "cpp_cache_precompile_headers", False, raising=False)  # pays off for more loops
+        if hasattr(config, "cpp_cache_precompile_headers"):
+            monkeypatch.setattr(config, "cpp_cache_precompile_headers", False)  # pays off for more loops
     loops = {Int8(64, stochastic=True): {"peaks", "dithered", "add_codes"}}
     if FULL:
         loops |= {

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
+from versions import needs_torch
 
 import lightning_dopt as dopt
 from lightning_dopt import _later, optim, plans
@@ -25,6 +26,7 @@ from lightning_dopt.strategies.replica.start import refuse_optimizers
 from tests.test_plans import MADE
 from tests.zoo import PLANS
 
+pytestmark = needs_torch("2.14", "a pretended GPU without a driver")
 PACKAGE = str(Path(dopt.__file__).parent)
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-import torch.distributed.fsdp as fsdp
 from torch import Tensor
 from trainer_tools import Regressor, on_ranks, regression, trainer
+from versions import SHARDS, needs_torch
 
 from lightning_dopt import ShardedStrategy
 from lightning_dopt.optim import Combined, Dion2, dion2
@@ -74,6 +74,7 @@ def test_rows_that_are_left_out_stay_for_later(monkeypatch: pytest.MonkeyPatch) 
     torch.testing.assert_close(optimizer.state[weights]["momentum"], torch.tensor([[3.75, 5.0], [0, 12], [6, 0]]))
 
 
+@needs_torch("2.5", "torch.distributed.tensor")
 @pytest.mark.parametrize("n", [2, 3])
 def test_shards_take_the_steps_of_whole_matrices(n: int) -> None:
     """Also with fewer rows on the last ranks, or none; the bytes that are counted are those that travel."""
@@ -147,9 +148,7 @@ def fitted(strategy: Any, epochs: int = 2, ckpt_path: Any = None) -> tuple[Tenso
 
 
 @pytest.mark.trainer
-@pytest.mark.skipif(
-    not hasattr(getattr(fsdp, "FSDPModule", None), "set_custom_all_gather"), reason="ShardedStrategy needs torch 2.9"
-)
+@SHARDS
 def test_sharded_training_is_that_of_ddp_and_resumes_exactly() -> None:
     """From checkpoints in a folder and in one file."""
     folder = Path(tempfile.mkdtemp())

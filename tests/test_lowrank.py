@@ -307,6 +307,7 @@ def test_the_inverse_is_refused_where_rounding_would_spoil_it():
 def test_a_short_segment_needs_no_guard():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
+        warnings.filterwarnings("ignore", "`torch.cpu.amp.autocast")  # in the checkpoints of torch 2.4
         _, right = trained_gradients("none", 5, 1, betas=(1e-3, 1e-3))
         _, found = trained_gradients("inverse", 5, 1, betas=(1e-3, 1e-3))  # only block 1 goes back, one step
     assert apart(found, right) < 1e-9

@@ -12,6 +12,7 @@ from nccl_rules import Message, Rules, match
 from test_trainer_bilevel import Two, loaders
 from torch import nn
 from trainer_tools import Regressor, adam, on_ranks, regression, trainer
+from versions import SHARDS
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
@@ -36,7 +37,7 @@ STRATEGIES: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", [pytest.param(n, marks=SHARDS if n == "sharded" else ()) for n in STRATEGIES])
 def test_it_trains(name: str, tmp_path: Any) -> None:
     ranks = 2 if name == "pipeline" else 3
 

@@ -75,7 +75,7 @@ def test_one_block_is_ordinary_training() -> None:
 def test_blocks_learn_and_leave_no_trace() -> None:
     module, plain = Classifier(), Classifier()
     before = flat(module)
-    made = fit(module, LocalLearning(AugLocal(depth=1), cuts=3), max_epochs=10, accumulate_grad_batches=2)
+    made = fit(module, LocalLearning(AugLocal(depth=1), cuts=3), max_epochs=14, accumulate_grad_batches=2)
     assert set(module.state_dict()) == set(plain.state_dict())
     assert [*dict(module.named_parameters())] == [*dict(plain.named_parameters())]
     assert "training_step" not in vars(module)

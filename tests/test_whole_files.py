@@ -30,7 +30,7 @@ def test_the_old_file_stays_until_the_new_one_is_whole(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="no space"):
         replace(path, write)
     assert os.listdir(tmp_path) == ["last.ckpt"]
-    assert WholeFiles().load_checkpoint(path, weights_only=True) == {"step": 1}
+    assert WholeFiles().load_checkpoint(path) == {"step": 1}
 
 
 def test_links_are_followed(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import random
 import resource
@@ -78,8 +79,9 @@ def fit(name: str, folder: Path, rank: int, ckpt: Path | None = None, slowly: bo
     callbacks = [points, OnExceptionCheckpoint(str(folder), "stopped"), *([Slowly(full)] if slowly else [])]
     fitter = trainer(STRATEGIES[name](), RANKS, max_steps=STEPS, callbacks=callbacks)
     module = Module()
+    strict = ckpt and "weights_only" in inspect.signature(fitter.fit).parameters  # since Lightning 2.6
     fitter.fit(
-        module, regression(4 * RANKS * 12, shuffle=True), ckpt_path=ckpt, **({"weights_only": True} if ckpt else {})
+        module, regression(4 * RANKS * 12, shuffle=True), ckpt_path=ckpt, **({"weights_only": True} if strict else {})
     )
     held = [p.to_local() if hasattr(p, "to_local") else p for p in module.parameters()]
     torch.save([p.detach().cpu() for p in held if not p.is_meta], folder / f"end{rank}")
