@@ -11,6 +11,7 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import StrategyRegistry
+from torch.utils.data import DataLoader, Subset
 from trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 import lightning_dopt as dopt
@@ -56,8 +57,9 @@ def test_training_ends_with_the_sum_of_all_steps_and_no_rank_waits_for_a_slow_on
             local_steps=LocalSteps(8, dynamic=True), total_steps=160, codec=dopt.ErrorFeedback(dopt.Int8())
         )
         fitter = trainer(strategy, max_epochs=-1, max_steps=-1)
-        fitter.fit(module, regression(2048), regression(16))  # ranks come together where an epoch ends
-        assert fitter.callback_metrics["val_loss"] < 1.0
+        data = regression(2048, seed=3)  # a target that so small a model can learn
+        fitter.fit(module, data, DataLoader(Subset(data.dataset, range(64)), 32))  # ranks synchronize to validate
+        assert fitter.callback_metrics["val_loss"] < 0.2  # 0.58 before training
         stalled = float(fitter.callback_metrics["comm/stall_s"])
         return module.calls, flat(module), fitter.global_step, stalled
 
