@@ -22,7 +22,7 @@ install: $(STAMP)
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install -q -c constraints.txt torch torchvision
-	$(BIN)/python -m pip install -q -c constraints.txt -e '.[recipes,report,test,lint]'
+	$(BIN)/python -m pip install -q -c constraints.txt -e '.[recipes,finetune,report,test,lint]'
 	touch $(STAMP)
 
 run: $(STAMP)  ## train a small language model with DiLoCo and with DDP, side by side
