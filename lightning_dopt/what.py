@@ -197,6 +197,8 @@ class Fragment(Parameters):
             to each fragment. ``"balanced"`` assigns the largest remaining block to the smallest fragment, so that sizes
             differ by at most one block.
         match: Pattern on parameter names; parameters that do not match are in no fragment.
+        optional: Whether there may be fewer parameters than fragments, which is otherwise an error. The last fragments are
+            then empty.
 
     Raises:
         ValueError: ``p`` outside [0, of), or an unknown pattern; when training starts, fewer parameters than fragments.
@@ -205,8 +207,11 @@ class Fragment(Parameters):
     arXiv 2501.18512.
     """
 
-    def __init__(self, p: int, of: int, pattern: Pattern = "strided", match: str = "*") -> None:
+    def __init__(
+        self, p: int, of: int, pattern: Pattern = "strided", match: str = "*", *, optional: bool = False
+    ) -> None:
         super().__init__(match)
+        self.optional = check_flag("Fragment", "optional", optional)
         self.of = check_int("Fragment", "of", of, 1)
         self.p = check_int("Fragment", "p", p, 0)
         if p >= of:
@@ -225,7 +230,11 @@ class Fragment(Parameters):
         Raises:
             ValueError: fewer parameters than fragments.
         """
-        mine = fragments({name: size for name, size in sizes.items() if self.selects(name)}, self.of, self.pattern)
+        selected = {name: size for name, size in sizes.items() if self.selects(name)}
+        count = min(self.of, len(selected)) if self.optional else self.of
+        if self.p >= count:
+            return []
+        mine = fragments(selected, count, self.pattern)
         return [name for name in sizes if name in mine[self.p]]
 
 

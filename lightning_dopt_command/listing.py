@@ -73,7 +73,7 @@ def components() -> dict[str, dict[str, tuple[str, str]]]:
 
 def text() -> str:
     """The output of ``dopt list``."""
-    registered = _pairs("strategies", "NAMES")
+    registered = _pairs("strategies/__init__.py", "NAMES") | _pairs("strategies/named.py", "NAMES")
     lines = [
         "methods: `dopt describe NAME` explains one, ReplicaStrategy(plan=NAME) trains with it,",
         "         and methods with a * are also strategies: Trainer(strategy=NAME)",

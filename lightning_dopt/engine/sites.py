@@ -11,6 +11,7 @@ from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress import Identity
 from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
+from lightning_dopt.engine.flight import Buffers
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Field, Lane
 from lightning_dopt.topology import Complete
@@ -60,6 +61,7 @@ class SiteChannel(Channel):
         exact.codec = Identity()
         self.inside, self.between = inside, between
         super().__init__(exact, lane, world, seed, label)
+        self._buffers = self.transfers.buffers
         self.lossy = not sync.codec.exact
         self.encoder, self.memory, self.state, self.transfers = (
             between.encoder, between.memory, between.state, between.transfers,
@@ -84,6 +86,11 @@ class SiteChannel(Channel):
         shares = yield self.inside.all_gather(mean, label)
         self.between.buffers.give_back(flight)
         return message.copy_(shares.view(-1)[: len(message)])
+
+    @property
+    def buffers(self) -> Buffers:
+        """See :attr:`Channel.buffers`. They hold whole messages; those of :attr:`between` hold shares."""
+        return self._buffers
 
     @property
     def hops(self) -> int:

@@ -49,6 +49,7 @@ from lightning_dopt.plans.robust_tracking import robust_tracking
 from lightning_dopt.plans.savic import savic
 from lightning_dopt.plans.shifts import diana, econtrol, ef21
 from lightning_dopt.plans.single_merge import single_merge
+from lightning_dopt.plans.slow_link import slow_link
 from lightning_dopt.plans.slowmo import post_local_sgd, slowmo
 from lightning_dopt.plans.sparseloco import sparseloco
 from lightning_dopt.plans.streaming_diloco import streaming_diloco
@@ -56,6 +57,7 @@ from lightning_dopt.plans.weighted_gossip import weighted_gossip
 
 __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     # local steps, then an average
+    "slow_link",
     "diloco",
     "lo_fi",
     "local_sgd",

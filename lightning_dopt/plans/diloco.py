@@ -24,7 +24,7 @@ def diloco(
 ) -> Plan:
     """DiLoCo: many local steps, then one step of an outer optimizer along the mean change; defaults of the paper.
 
-    The first choice for training over slow links: it communicates once in ``sync_every`` steps. Each rank then sends
+    It communicates once in ``sync_every`` steps. Each rank then sends
     ``anchor - live``. The mean over the ranks is the gradient for the outer optimizer, which moves the anchor, and the next round
     starts from there. The state of the inner optimizer and the learning rate schedule are not changed.
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from lightning_dopt.lightning import PACKAGE, StrategyRegistry
 from lightning_dopt.sharded import ShardCodecs, qsdp, zeropp
+from lightning_dopt.strategies import named
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
 from lightning_dopt.strategies.bilevel import BilevelStrategy, DSOBAStrategy, SparkleStrategy
@@ -14,7 +15,6 @@ from lightning_dopt.strategies.bilevel_module import BilevelModule
 from lightning_dopt.strategies.elastic import ElasticStrategy
 from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
 from lightning_dopt.strategies.named import (
-    NAMES,
     CompressedDDPStrategy,
     DeMoStrategy,
     DiLoCoStrategy,
@@ -30,6 +30,7 @@ from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.planned import PlannedStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
+from lightning_dopt.strategies.slow_link import SlowLinkStrategy
 from lightning_dopt.strategies.zeroth_order import ZerothOrderStrategy
 
 __all__ = [
@@ -56,6 +57,7 @@ __all__ = [
     "PlannedStrategy",
     "ReplicaStrategy",
     "ShardedStrategy",
+    "SlowLinkStrategy",
     "SparkleStrategy",
     "ZerothOrderStrategy",
     "register",
@@ -65,6 +67,9 @@ __all__ = [
 def _codecs(codecs: ShardCodecs) -> dict[str, Any]:
     return {"weights": codecs.weights, "gradients": codecs.gradients}
 
+
+NAMES: dict[str, type[ReplicaStrategy]] = {"slow_link": SlowLinkStrategy, **named.NAMES}
+"""The strategies that follow a plan, by their names in ``Trainer(strategy=...)``."""
 
 WITHOUT_PLAN = {
     "planned": "measures links and steps, and trains with the method that fits them",

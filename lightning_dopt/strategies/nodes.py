@@ -21,6 +21,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica import start
 from lightning_dopt.strategies.replica.checkpoints import copied
 from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
+from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.resume import replica_files, whole_files
 
 State = dict[str, Any]
@@ -105,6 +106,7 @@ class NodeReplicas:
     def begin(self, trainer: Any) -> None:
         """Begin with the present weights, which a checkpoint or hooks may have changed."""
         self._make_engine(trainer)
+        warn_of_few_rounds(self.plan, trainer)
         restored, self._restored = self._restored, None
         if restored is not None:
             assert self.engine is not None

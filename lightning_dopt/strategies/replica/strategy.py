@@ -46,6 +46,7 @@ from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
 from lightning_dopt.strategies.replica.gradients import GradientSync
 from lightning_dopt.strategies.replica.meter import Meter, check_step_seconds
 from lightning_dopt.strategies.replica.optimizers import CopiesOfWeights, OptimizerIndex
+from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
 from lightning_dopt.strategies.replica.two_passes import check_two_passes
 
@@ -308,6 +309,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         module, steps = self.lightning_module, self._trainer.estimated_stepping_batches
         known = steps > 0 and module is not None and module.automatic_optimization
         self._silent = start.warn_of_silence(self.engine, steps if known else math.inf, self.world_size)
+        warn_of_few_rounds(self.plan, self._trainer)
 
     def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
         """Move a batch to the device. Skips Lightning's default hooks for that: 1 to 2 % of a small model's step."""
