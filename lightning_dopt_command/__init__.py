@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Sequence
 from difflib import get_close_matches
+from importlib import import_module
 
 from lightning_dopt_command import listing
 
@@ -13,8 +14,11 @@ HELP = """usage: dopt COMMAND ...
 
 train, with Lightning's command line
   dopt fit -c FILE.yaml [--trainer.strategy=diloco --trainer.strategy.sync_every=100]
+  dopt fit -c RECIPE [--model.name NAME --data.path PATH]
+  dopt recipes [copy RECIPE]                   what comes with the package, such as llm/finetune and vision/finetune
   dopt validate | test | predict -c FILE.yaml
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
+  dopt slow -n 2 --mbit 20 --ms 25 -- COMMAND  any command behind emulated slow links, with the bytes of each node
 
 look before you train
   dopt tune -c FILE.yaml                       which method to take: measures links and steps, trains nothing
@@ -32,7 +36,19 @@ compare what you have trained
 `dopt COMMAND --help` explains the options of a command, `dopt --version` prints the version."""
 
 LIGHTNING = ("fit", "validate", "test", "predict")
-COMMANDS = (*LIGHTNING, "list", "describe", "simulate", "topology", "tune", "audit", "workers", "report")
+COMMANDS = (
+    *LIGHTNING,
+    "list",
+    "describe",
+    "simulate",
+    "topology",
+    "tune",
+    "audit",
+    "workers",
+    "report",
+    "recipes",
+    "slow",
+)
 
 
 class BadInputError(Exception):
@@ -40,7 +56,7 @@ class BadInputError(Exception):
 
 
 def answer(words: Sequence[str]) -> str | None:
-    """Return the output of a command line, or ``None`` if it needs torch.
+    """Return the output of a command line, or ``None`` if it needs torch or runs other programs.
 
     Raises:
         BadInputError: an unknown command.
@@ -54,6 +70,10 @@ def answer(words: Sequence[str]) -> str | None:
         if words[1:] and words[1] not in ("-h", "--help"):
             raise BadInputError(f"takes no arguments, got {' '.join(words[1:])}")
         return listing.text()
+    if command == "recipes":
+        from lightning_dopt_command import recipes
+
+        return recipes.answer(words[1:])
     if command in COMMANDS:
         return None
     near = get_close_matches(command or "", COMMANDS, n=1)
@@ -66,6 +86,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     words = sys.argv[1:] if arguments is None else list(arguments)
     try:
         text = answer(words)
+        if words[0] == "slow":
+            raise SystemExit(import_module("lightning_dopt_command.slow").main(words[1:]))
         if text is None:
             from lightning_dopt.cli import run
 

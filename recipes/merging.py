@@ -38,10 +38,10 @@ from torch.nn import functional
 from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt.data.partition import dirichlet
 from lightning_dopt.simulate import Replica
-from recipes.options import Options
-from recipes.vision.files import digits
 
-ROOT = Path(__file__).resolve().parent.parent
+from .options import Options
+from .vision.files import digits
+
 OUT = Path("runs") / "merging"
 HIDDEN, CLASSES = 64, 10
 COLORS = ("#9a9a9a", "#1b6ca8", "#f2b134", "#c1442e", "#2e8b57")
@@ -211,7 +211,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--alpha", type=float, default=0.1, help="of the Dirichlet partition")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--every", type=int, default=50, help="steps between measurements")
-    parser.add_argument("--out", type=Path, default=ROOT / OUT)
+    parser.add_argument("--out", type=Path, default=OUT)
     given = parser.parse_args(arguments)
     for name, least in {"steps": 20, "workers": 2, "seeds": 1, "every": 1}.items():
         if getattr(given, name) < least:

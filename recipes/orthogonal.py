@@ -30,8 +30,9 @@ from lightning_dopt import Blocking, GradientTracking, Plan, ReplicaStrategy, Ri
 from lightning_dopt.corrections import Stiefel
 from lightning_dopt.corrections.stiefel import polar
 from lightning_dopt.data import PartitionSampler, dirichlet
-from recipes.processes import on_ranks
-from recipes.vision.files import digits
+
+from .processes import on_ranks
+from .vision.files import digits
 
 LAYER = "turn.weight"
 

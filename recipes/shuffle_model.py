@@ -35,7 +35,8 @@ from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section
 from lightning_dopt.compress.base import Rounds, Shape, numel
 from lightning_dopt.data import PartitionedDataModule, PoissonSampler
-from recipes.vision.files import digits
+
+from .vision.files import digits
 
 BATCH, DELTA, CLIP = 128, 1e-4, 1.0
 GRID = 1 << 14

@@ -20,7 +20,7 @@ strategies/_private strategies/options strategies/resume strategies/heads strate
 strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
 strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/bilevel_module
 strategies/bilevel strategies/__init__
-data callbacks report cli __init__
+data callbacks report recipes cli __init__
 """
 ORDER = LAYERS.split()
 

@@ -16,7 +16,7 @@ from lightning_dopt.cli.topology import show_topology
 from lightning_dopt.cli.training import DoptCLI, train
 from lightning_dopt.cli.tune import tune
 from lightning_dopt.cli.workers import workers_command
-from lightning_dopt_command import LIGHTNING, BadInputError, main
+from lightning_dopt_command import LIGHTNING, BadInputError, main, recipe_imports
 
 __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command"]
 
@@ -42,6 +42,7 @@ def run(arguments: Sequence[str] | None = None) -> None:
     command, *words = sys.argv[1:] if arguments is None else arguments
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())  # class paths such as recipes.llm.ByteGPT
+    recipe_imports.install()
     if command in LIGHTNING:
         train(arguments)
     elif command == "workers":

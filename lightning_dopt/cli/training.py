@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,12 +15,17 @@ from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, one_line
 from lightning_dopt.lightning import PACKAGE, LightningModule, MisconfigurationException, StrategyRegistry
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
-from lightning_dopt_command import BadInputError
+from lightning_dopt_command import BadInputError, recipes
 
 if TYPE_CHECKING or PACKAGE == "lightning":
     from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 else:
     from pytorch_lightning.cli import LightningArgumentParser, LightningCLI
+
+_EXTRAS = dict.fromkeys(
+    ["transformers", "peft", "datasets", "safetensors", "timm", "torchvision", "PIL"], "finetune"
+) | {"sklearn": "recipes"}
+"""The extra that installs each module that recipes import."""
 
 
 class LightningParser(OneLine, LightningArgumentParser):
@@ -46,11 +52,11 @@ class DoptCLI(LightningCLI):
         return parser
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
-        """See ``LightningCLI``; also takes short names."""
+        """See ``LightningCLI``; also takes short names, and names of recipes."""
         if isinstance(args, (dict, Namespace)):
             super().parse_arguments(parser, args)
         else:
-            words = sys.argv[1:] if args is None else args
+            words = recipes.with_files(sys.argv[1:] if args is None else args)
             self.config = parser.parse_args(names.options(words, within=names.STRATEGY))
 
     def instantiate_classes(self) -> None:
@@ -79,9 +85,16 @@ def _check_strategy(strategy: object) -> None:
 
 def train(arguments: Sequence[str] | None) -> None:
     """Run ``dopt fit`` or another command of Lightning; ``None`` reads the command line, which processes of other ranks repeat."""
-    DoptCLI(
-        LightningModule,  # a data module is optional: a module may have its own loaders
-        subclass_mode_model=True,
-        save_config_kwargs={"overwrite": True},
-        args=list(arguments) if arguments is not None else None,
-    )
+    try:
+        DoptCLI(
+            LightningModule,  # a data module is optional: a module may have its own loaders
+            subclass_mode_model=True,
+            save_config_kwargs={"overwrite": True},
+            args=list(arguments) if arguments is not None else None,
+        )
+    except (BadInputError, ImportError) as error:
+        missing = re.search(r"No module named '(\w+)'", str(error))
+        if missing is None or missing[1] not in _EXTRAS:
+            raise
+        install = f"pip install 'lightning_dopt[{_EXTRAS[missing[1]]}]'"
+        raise BadInputError(f"this recipe needs {missing[1]}: {install}") from error

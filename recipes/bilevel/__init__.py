@@ -1,6 +1,6 @@
 """Bilevel recipes: data hyper-cleaning and a weight decay for every weight."""
 
-from recipes.bilevel.data import TwoLevelData
-from recipes.bilevel.model import DecayTuning, HyperCleaning
+from .data import TwoLevelData
+from .model import DecayTuning, HyperCleaning
 
 __all__ = ["DecayTuning", "HyperCleaning", "TwoLevelData"]

@@ -53,13 +53,13 @@ from lightning_dopt import BilevelStrategy, ReplicaStrategy, Ring
 from lightning_dopt.bilevel import BilevelPlan, double_loop, dsoba, soba, sparkle
 from lightning_dopt.topology import SymmetricExponential
 from lightning_dopt.topology.base import Topology
-from recipes.bilevel.data import TwoLevelData
-from recipes.bilevel.model import Classifier, DecayTuning, HyperCleaning
-from recipes.options import Options
-from recipes.plots import log_scale
-from recipes.processes import on_ranks
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from ..options import Options
+from ..plots import log_scale
+from ..processes import on_ranks
+from .data import TwoLevelData
+from .model import Classifier, DecayTuning, HyperCleaning
+
 OUT = Path("runs") / "bilevel"
 POINTS = 20
 GRAPHS: dict[str, Topology] = {"ring": Ring(), "exponential": SymmetricExponential()}
@@ -244,7 +244,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--alpha", type=float, default=0.3, help="of the Dirichlet partition: smaller is more unequal")
     parser.add_argument("--upper-lr", type=float, help="instead of the task's own")
     parser.add_argument("--methods", default="", help="names, separated by commas; all by default")
-    parser.add_argument("--out", type=Path, default=ROOT / OUT)
+    parser.add_argument("--out", type=Path, default=OUT)
     given = parser.parse_args(arguments)
     known = {name for plans in methods().values() for name in plans}
     given.methods = [name for name in given.methods.split(",") if name]

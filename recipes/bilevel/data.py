@@ -12,8 +12,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
-from recipes.loading import memory_loader
-from recipes.vision import files
+
+from ..loading import memory_loader
+from ..vision import files
 
 Batch = tuple[Tensor, Tensor, Tensor]
 

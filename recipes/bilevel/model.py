@@ -12,7 +12,8 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import BilevelModule
 from lightning_dopt._checks import check_float, check_int
-from recipes.bilevel.data import Batch, TwoLevelData
+
+from .data import Batch, TwoLevelData
 
 
 class Classifier(BilevelModule):

@@ -1,8 +1,8 @@
 """Language modelling: small decoder-only transformers, and text as bytes or tokens."""
 
-from recipes.llm.data import TextFolder
-from recipes.llm.llama import Llama
-from recipes.llm.model import ByteGPT
-from recipes.llm.tokens import TokenFiles
+from .data import TextFolder
+from .llama import Llama
+from .model import ByteGPT
+from .tokens import TokenFiles
 
 __all__ = ["ByteGPT", "Llama", "TextFolder", "TokenFiles"]

@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
-from recipes.loading import memory_loader
+
+from ..loading import memory_loader
 
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 

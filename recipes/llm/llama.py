@@ -7,7 +7,8 @@ from torch.nn import functional
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.pipeline import Family, register_family
-from recipes.llm.model import LanguageModel, rotary, rotate
+
+from .model import LanguageModel, rotary, rotate
 
 
 class LlamaBlock(nn.Module):

@@ -29,7 +29,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt import ZerothOrderStrategy
-from recipes.options import Options
+
+from ..options import Options
 
 CONTINENTS = ("Africa", "America", "Asia", "Europe")
 HELD_OUT = 128

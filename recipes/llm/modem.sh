@@ -4,7 +4,7 @@
 # Hardware:  two CPU cores; Linux with iproute2, as root or where users may create namespaces
 
 export TQDM_DISABLE=1
-train="${PYTHON:-python} -m recipes.llm.modem"
+train="${PYTHON:-python} -m lightning_dopt.recipes.llm.modem"
 if [ -z "$MODEM" ]; then
   LOCAL_WORLD_SIZE=1 $train "$@" --steps 0 || exit  # downloads the model
   MODEM=on exec unshare --map-root-user --net --pid --fork --kill-child --mount-proc "$0" "$@"

@@ -11,8 +11,9 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.data import rank_sampler
-from recipes.llm.data import ByteWindows
-from recipes.loading import memory_loader
+
+from ..loading import memory_loader
+from .data import ByteWindows
 
 
 class TokenFiles(LightningDataModule):

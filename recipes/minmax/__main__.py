@@ -48,12 +48,12 @@ from lightning.pytorch import Callback, LightningModule, Trainer, seed_everythin
 
 from lightning_dopt import Ascend, Identity, Plan, RandK, ReplicaStrategy, Sync, TopK, plans
 from lightning_dopt.compress import QSGD, Compressor
-from recipes.minmax.games import Bilinear, Game, Pictures
-from recipes.options import Options
-from recipes.plots import log_scale
-from recipes.processes import on_ranks
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from ..options import Options
+from ..plots import log_scale
+from ..processes import on_ranks
+from .games import Bilinear, Game, Pictures
+
 OUT = Path("runs") / "minmax"
 POINTS = 20
 GAMES = {"bilinear": 0.1, "gan": 0.1}
@@ -200,7 +200,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--games", default=",".join(GAMES), help="names, separated by commas")
     parser.add_argument("--steps", type=int, default=200, help="of the bilinear game; the GAN takes twice as many")
     parser.add_argument("--workers", type=int, default=2, help="processes")
-    parser.add_argument("--out", type=Path, default=ROOT / OUT)
+    parser.add_argument("--out", type=Path, default=OUT)
     given = parser.parse_args(arguments)
     given.games = [name for name in given.games.split(",") if name]
     if not given.games or not set(given.games) <= set(GAMES):

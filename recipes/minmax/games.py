@@ -12,7 +12,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt.data import PartitionSampler, dirichlet
-from recipes.vision.files import digits
+
+from ..vision.files import digits
 
 HALF, LATENT, SAMPLES = 50, 8, 2000
 

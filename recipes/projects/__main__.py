@@ -13,7 +13,7 @@ def main() -> None:
     """Run every project with every strategy and print what it says of itself."""
     for project in PROJECTS:
         for strategy in STRATEGIES:
-            command = [sys.executable, "-m", f"recipes.projects.{project}", strategy]
+            command = [sys.executable, "-m", f"{__package__}.{project}", strategy]
             done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
             said = done.stdout.strip().splitlines() or done.stderr.strip().splitlines() or ["nothing"]
             print(

@@ -3,7 +3,7 @@
 ``python -m recipes.row_stochastic`` runs both strategies, prints a table and draws pictures.
 """
 
-from recipes.row_stochastic.least_squares import LeastSquares, recursion, simulated
-from recipes.row_stochastic.strategies import Case, Outcome, cases, compare
+from .least_squares import LeastSquares, recursion, simulated
+from .strategies import Case, Outcome, cases, compare
 
 __all__ = ["Case", "LeastSquares", "Outcome", "cases", "compare", "recursion", "simulated"]

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import get_args
 
 from lightning_dopt.topology import NodeRule
-from recipes.plots import log_scale
-from recipes.row_stochastic.least_squares import LeastSquares
-from recipes.row_stochastic.strategies import Outcome, cases, compare
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from ..plots import log_scale
+from .least_squares import LeastSquares
+from .strategies import Outcome, cases, compare
+
 OUT = Path("runs") / "row_stochastic"
 BLUE, RED = "#1b6ca8", "#c1442e"
 
@@ -100,7 +100,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--rule", choices=get_args(NodeRule), default="paper", help="of the row-stochastic matrix")
     parser.add_argument("--format", choices=("png", "svg"), default="png")
-    parser.add_argument("--out", type=Path, default=ROOT / OUT)
+    parser.add_argument("--out", type=Path, default=OUT)
     given = parser.parse_args(arguments)
     problem = LeastSquares(given.n, given.seeds, given.steps)
     outcomes = [compare(case, problem, given.rule) for case in cases(given.n)]

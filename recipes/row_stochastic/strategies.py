@@ -11,7 +11,8 @@ from lightning_dopt import Plan, Star, Sync
 from lightning_dopt.corrections import LossWeights
 from lightning_dopt.topology import ErdosRenyi, Grid, NodeRule, NodeWeighted, Ring, UndirectedGraph, WeightedReport
 from lightning_dopt.topology import weighted_report as report
-from recipes.row_stochastic.least_squares import LeastSquares, simulated
+
+from .least_squares import LeastSquares, simulated
 
 LAST = 100
 

@@ -17,8 +17,9 @@ from torch.nn import functional
 
 from lightning_dopt import Plan, ReplicaStrategy
 from lightning_dopt.callbacks import CommReport
-from recipes.processes import on_ranks
-from recipes.vision.data import ImageData
+
+from ..processes import on_ranks
+from .data import ImageData
 
 POINTS = 12  # measurements per training
 TESTED = 2000  # pictures per measurement, at most

@@ -13,9 +13,10 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
-from recipes.loading import memory_loader
-from recipes.vision import files
-from recipes.vision.files import Images
+
+from ..loading import memory_loader
+from . import files
+from .files import Images
 
 Batch = tuple[Tensor, Tensor]
 _NAMES = ("digits", "mnist", "fashion_mnist", "cifar10")

@@ -31,8 +31,9 @@ import sys
 
 from lightning_dopt import Int8, plans
 from lightning_dopt.compress import QSGD
-from recipes.vision.comparison import Method, Outcome
-from recipes.vision.heterogeneity import parse, run
+
+from .comparison import Method, Outcome
+from .heterogeneity import parse, run
 
 LR = 0.1
 ROUND = 10

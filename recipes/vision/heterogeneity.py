@@ -47,13 +47,13 @@ from pathlib import Path
 
 from lightning_dopt import Int8, TopK, plans
 from lightning_dopt.topology import Complete, OnePeerExponential, Ring, Tree
-from recipes.options import Options
-from recipes.plots import log_scale
-from recipes.vision import files
-from recipes.vision.comparison import Method, Outcome, compare
-from recipes.vision.data import ImageData
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from ..options import Options
+from ..plots import log_scale
+from . import files
+from .comparison import Method, Outcome, compare
+from .data import ImageData
+
 LR, LR_MOMENTUM = 0.1, 0.03
 SIZES = {"digits": 8, "fashion_mnist": 28, "cifar10": 32}
 
@@ -162,7 +162,7 @@ def parse(
     parser.add_argument("--data", default="digits", help="'digits', or a folder with Fashion-MNIST or CIFAR-10")
     parser.add_argument("--batch-size", type=int, default=16, help="pictures per worker and step")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--out", type=Path, default=ROOT / "runs" / name)
+    parser.add_argument("--out", type=Path, default=Path("runs", name))
     given = parser.parse_args(arguments)
     if not 2 <= given.workers <= 64:
         parser.error(f"--workers {given.workers}: must be 2 to 64, each is a process of this machine")

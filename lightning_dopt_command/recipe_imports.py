@@ -1,0 +1,61 @@
+"""``recipes.X`` as another name of ``lightning_dopt.recipes.X``, unless the user has a ``recipes.X`` of their own.
+
+Configurations and checkpoints hold the short name. Both names give the same module, so that no class exists twice.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+
+_ROOT = Path(__file__).resolve().parent.parent
+_INSTALLED = _ROOT / "lightning_dopt" / "recipes"
+
+FOLDER = _INSTALLED if (_INSTALLED / "__init__.py").exists() else _ROOT / "recipes"
+"""Where the recipes are: inside the installed package, or beside it in a checkout."""
+
+
+def install() -> None:
+    """Make the short names importable."""
+    if _ShortNames not in map(type, sys.meta_path):
+        sys.meta_path.insert(0, _ShortNames())
+
+
+class _ShortNames(MetaPathFinder):
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        parts = name.split(".")
+        if parts[0] != "recipes":
+            return None
+        ours = FOLDER.joinpath(*parts[1:])
+        file = ours / "__init__.py" if (ours / "__init__.py").exists() else ours.with_suffix(".py")
+        if not file.exists() or _is_other_code(PathFinder.find_spec(name, path), file):
+            return None
+        if name == "recipes" and any(_is_other_code(spec, file) for spec in self._others(name)):
+            return None
+        return spec_from_file_location(name, file, loader=_SameModule(name, str(file)))
+
+    def _others(self, name: str) -> list[ModuleSpec | None]:
+        """What the other finders have under a top-level name; editable installs bring their own."""
+        return [f.find_spec(name, None) for f in sys.meta_path if f is not self and hasattr(f, "find_spec")]
+
+
+def _is_other_code(spec: ModuleSpec | None, file: Path) -> bool:
+    if spec is None:
+        return False
+    if spec.origin is not None:
+        return Path(spec.origin).resolve() != file
+    # A folder without __init__.py may hold nothing but configurations.
+    return any(any(Path(folder).rglob("*.py")) for folder in spec.submodule_search_locations or ())
+
+
+class _SameModule(SourceFileLoader):
+    """Imports the module under its full name. ``python -m`` asks for the code instead, and gets that of the file."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[self.name] = import_module(f"lightning_dopt.{self.name}")

@@ -1,0 +1,92 @@
+"""``dopt recipes``: list and copy the configurations that come with the package, and find one by its name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from difflib import get_close_matches
+from pathlib import Path
+
+from lightning_dopt_command import BadInputError
+from lightning_dopt_command.recipe_imports import FOLDER
+
+HELP = """usage: dopt recipes [copy NAME [--force]]
+
+  dopt recipes                    the name of each recipe, and what it does
+  dopt recipes copy NAME          write its YAML file and its sample data into the current folder
+  dopt recipes copy NAME --force  also where that replaces other files
+  dopt fit -c NAME [OPTION ...]   run it without a copy"""
+
+
+def files() -> dict[str, Path]:
+    """The YAML file of each recipe by its name, such as ``llm/finetune``; those for the user's own data come first."""
+    found = sorted(FOLDER.rglob("*.yaml"), key=lambda file: (file.stem != "finetune", file))
+    return {file.relative_to(FOLDER).with_suffix("").as_posix(): file for file in found}
+
+
+def answer(words: Sequence[str]) -> str:
+    """Run ``dopt recipes``."""
+    if "-h" in words or "--help" in words:
+        return HELP
+    if list(words) in ([], ["list"]):
+        width = max(map(len, files()))
+        lines = [f"{name:<{width}}  {_summary(file)}" for name, file in files().items()]
+        return "\n".join(
+            [*lines, "", "`dopt fit -c NAME` runs one, `dopt recipes copy NAME` copies it to this folder."]
+        )
+    names = [word for word in words[1:] if word != "--force"]
+    if words[0] != "copy" or len(names) != 1:
+        raise BadInputError(f"takes no arguments or `copy NAME [--force]`, got {' '.join(words)}")
+    if names[0] not in files():
+        raise BadInputError(f"unknown recipe {names[0]!r}: {_hint(names[0])}")
+    return _copy(files()[names[0]], force="--force" in words)
+
+
+def with_files(words: Sequence[str]) -> list[str]:
+    """Replace the names of recipes after ``-c`` in a command line by their files. A file of the user's goes first.
+
+    Raises:
+        BadInputError: neither a file nor a recipe has that name.
+    """
+    result: list[str] = []
+    for word in words:
+        option, equals, value = word.partition("=")
+        if result[-1:] in (["-c"], ["--config"]):
+            result.append(_file(word))
+        else:
+            result.append(f"{option}={_file(value)}" if equals and option in ("-c", "--config") else word)
+    return result
+
+
+def _file(given: str) -> str:
+    # jsonargparse also takes a configuration as text, an address, `~/file` or `-`.
+    if not re.fullmatch(r"[\w./][\w./-]*", given) or (Path(given).exists() and not Path(given).is_dir()):
+        return given
+    in_checkout = re.fullmatch(r"recipes/(.*)\.yaml", given)  # as the head of each file says
+    name = in_checkout[1] if in_checkout else given
+    if name not in files():
+        raise BadInputError(f"-c {given}: no such file or recipe: {_hint(name)}")
+    return str(files()[name])
+
+
+def _hint(name: str) -> str:
+    name = name.removesuffix(".yaml")
+    near = [known for known in files() if known.endswith(f"/{name}")] or get_close_matches(name, files(), n=1)
+    return f"did you mean {' or '.join(map(repr, near))}?" if near else "`dopt recipes` lists the recipes"
+
+
+def _summary(file: Path) -> str:
+    return file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+
+
+def _copy(recipe: Path, force: bool) -> str:
+    copies = {Path(file.name): file.read_bytes() for file in (recipe, *sorted(recipe.with_suffix("").glob("*.jsonl")))}
+    try:
+        differ = [str(copy) for copy, content in copies.items() if copy.exists() and copy.read_bytes() != content]
+        if differ and not force:
+            raise BadInputError(f"would overwrite {', '.join(differ)}: take another folder, or add --force")
+        for copy, content in copies.items():
+            copy.write_bytes(content)
+    except OSError as error:
+        raise BadInputError(f"cannot write {error.filename}: {error.strerror}") from error
+    return f"wrote {', '.join(map(str, copies))}: run it with `dopt fit -c {recipe.name}`"
