@@ -1,0 +1,259 @@
+"""The model of ``vision/finetune``: a pretrained timm model with a new head for the classes of the data."""
+
+from __future__ import annotations
+
+import json
+import math
+from difflib import get_close_matches
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import timm
+import torch
+from lightning.pytorch import LightningModule
+from timm.data import resolve_data_config
+from torch import Tensor, nn
+from torch.nn import functional
+from torchmetrics import MeanMetric
+from torchmetrics.classification import MulticlassAccuracy
+
+from lightning_dopt._checks import check_float, check_int
+
+from ..sites import InputError, on_every_rank
+from .pictures import IGNORED, PictureFolder
+
+EXPORT = "lightning_dopt.export"
+"""The entry of a checkpoint that describes its model to ``dopt export``."""
+
+
+class Finetune(LightningModule):
+    """Fine-tunes a timm model on a :class:`PictureFolder` with AdamW, a linear warm-up and a cosine decay.
+
+    Logs ``train/loss`` and, over all sites, ``val/loss`` and ``val/acc``. The network is built once the classes are known: in
+    ``setup``, or from a checkpoint.
+
+    Args:
+        name: A model of timm, such as ``resnet18.a1_in1k``, a timm model on the hub as ``owner/name``, or a folder with one.
+        image_size: Height and width of the model's input; ``None`` is the size that it was trained on.
+        lr: Peak of the learning rate.
+        weight_decay: Decay of matrices and kernels.
+        warmup: Part of all steps in which the learning rate rises.
+        freeze_statistics: Let BatchNorm use its pretrained statistics, in place of those of each batch.
+        pretrained: ``False`` starts from random weights.
+        model_args: Further arguments of ``timm.create_model``, such as ``{drop_path_rate: 0.1}``.
+        seed: Seed of the new weights, which are so equal on all ranks.
+    """
+
+    model: nn.Module
+
+    def __init__(
+        self,
+        name: str = "resnet18.a1_in1k",
+        *,
+        image_size: int | None = None,
+        lr: float = 5e-4,
+        weight_decay: float = 0.05,
+        warmup: float = 0.1,
+        freeze_statistics: bool = False,
+        pretrained: bool = True,
+        model_args: dict[str, Any] | None = None,
+        seed: int = 0,
+    ) -> None:
+        super().__init__()
+        owner = type(self).__name__
+        self.save_hyperparameters()
+        self.name, self.model_args = _timm_name(name), dict(model_args or {})
+        self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
+        self.image_size = None if image_size is None else check_int(owner, "image_size", image_size, 1)
+        self.lr = check_float(owner, "lr", lr, 0.0, open_low=True)
+        self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
+        self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
+        self.seed = check_int(owner, "seed", seed, 0)
+        self.label_names: list[str] = []
+        """The class of each logit."""
+        self.data_config: dict[str, Any] = {}
+        """How pictures are prepared, as arguments of ``timm.data.create_transform``."""
+
+    def setup(self, stage: str) -> None:
+        """Build the network for the classes and channels of the data, unless there is one. Collective."""
+        data = getattr(self.trainer, "datamodule", None)
+        if self.label_names:
+            return
+        if not isinstance(data, PictureFolder):
+            raise InputError(
+                f"{type(self).__name__} takes its classes from a PictureFolder: pass one as the data module"
+            )
+        on_every_rank(self.trainer, lambda: self._build(data.classes, data.channels, self.pretrained))
+
+    def _build(self, classes: list[str], channels: int, pretrained: bool, config: dict[str, Any] | None = None) -> None:
+        create = partial(timm.create_model, self.name, num_classes=len(classes), in_chans=channels, **self.model_args)
+        try:
+            if config is None:
+                config = self._config(create(), channels)
+            if config.get("fixed_input_size"):
+                create = partial(create, pretrained_cfg_overlay={"input_size": tuple(config["input_size"])})
+            with torch.random.fork_rng(devices=[]):
+                torch.default_generator.manual_seed(self.seed)
+                model = create(pretrained=pretrained)
+                if pretrained and model.pretrained_cfg.get("label_names") != classes:
+                    _reset_head(model)  # timm keeps it if it has as many classes
+        except (RuntimeError, TypeError, AssertionError, KeyError, OSError) as error:
+            raise ValueError(f"--model.name {self.name}: timm cannot load it: {error}") from error
+        self.model, self.label_names = model, list(classes)
+        self._pretrained_cfg = config | {"num_classes": len(classes), "label_names": list(classes)}
+        self.data_config = resolve_data_config(pretrained_cfg=config)
+        self.loss, self.accuracy = (
+            MeanMetric(),
+            MulticlassAccuracy(max(2, len(classes)), average="micro", ignore_index=IGNORED),
+        )
+        self.train(self.training)
+
+    def _config(self, model: Any, channels: int) -> dict[str, Any]:
+        """The model's ``pretrained_cfg`` as plain data, with the size and the channels of this run."""
+        stale = (
+            "url",
+            "file",
+            "hf_hub_id",
+            "hf_hub_filename",
+            "source",
+            "test_input_size",
+            "test_crop_pct",
+            "label_offset",
+            "label_descriptions",
+        )
+        config = {key: value for key, value in model.pretrained_cfg.items() if key not in stale}
+        config |= resolve_data_config(pretrained_cfg=config)
+        sides = config["input_size"][1:] if self.image_size is None else (self.image_size,) * 2
+        config["input_size"] = (channels, *sides)
+        for key in ("mean", "std"):
+            if len(config[key]) != channels:
+                config[key] = [sum(config[key]) / len(config[key])] * channels
+        plain: dict[str, Any] = json.loads(json.dumps(config))
+        return plain
+
+    def train(self, mode: bool = True) -> Finetune:
+        """See ``nn.Module``; frozen statistics stay so."""
+        super().train(mode)
+        for module in self.modules() if self.freeze_statistics else ():
+            if getattr(module, "track_running_stats", False):
+                module.eval()
+        return self
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Logits, shape (B, classes), of pictures that are prepared as :attr:`data_config` says."""
+        logits: Tensor = self.model(images)
+        return logits
+
+    def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
+        """Mean cross-entropy of one batch."""
+        loss = functional.cross_entropy(self(batch[0]), batch[1])
+        self.log("train/loss", loss, prog_bar=True)
+        return loss
+
+    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        """Log loss and accuracy; each picture of each site counts once."""
+        self._evaluate("val", *batch)
+
+    def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        """The same for the folder ``test``."""
+        self._evaluate("test", *batch)
+
+    def _evaluate(self, split: str, images: Tensor, labels: Tensor) -> None:
+        logits = self(images).float()
+        losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
+        self.loss.update(losses, (labels != IGNORED).float())
+        self.accuracy.update(logits.argmax(-1), labels)
+        self.log_dict({f"{split}/loss": self.loss, f"{split}/acc": self.accuracy}, prog_bar=True)
+
+    def configure_optimizers(self) -> Any:
+        """AdamW without decay of norms and biases, and a schedule over all steps."""
+        weights = [p for p in self.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
+            {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
+        ]
+        optimizer = torch.optim.AdamW(groups, lr=self.lr)
+        steps = self.trainer.estimated_stepping_batches
+        if not 0 <= steps < math.inf:
+            raise InputError("the learning rate decays until the end: set --trainer.max_epochs or --trainer.max_steps")
+        factor = partial(_warmup_cosine, warmup=round(self.warmup * steps), steps=int(steps))
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factor(step))
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Describe the network, for ``dopt export`` and for loading without the data."""
+        checkpoint[EXPORT] = self._description()
+
+    def _description(self) -> dict[str, Any]:
+        return {
+            "kind": "timm",
+            "prefix": "model.",
+            "name": self.name,
+            "num_classes": len(self.label_names),
+            "in_chans": self.data_config["input_size"][0],
+            "label_names": self.label_names,
+            "pretrained_cfg": self._pretrained_cfg,
+            "model_args": self.model_args,
+        }
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Build the network of the checkpoint; refuse to resume a run of another model or of other classes."""
+        saved, trainer = checkpoint.get(EXPORT, {}), self._trainer
+        source = trainer.ckpt_path if trainer is not None else "the checkpoint"
+        if saved.get("kind") != "timm":
+            raise InputError(f"{source} is not a checkpoint of vision/finetune")
+        if self.label_names:
+            there, here = _essentials(saved), _essentials(self._description())
+            differ = [f"{key} {there[key]}, not {here[key]}" for key in here if there[key] != here[key]]
+            if not differ:
+                return
+            if trainer is None or trainer.state.fn == "fit":
+                raise InputError(
+                    f"{source} is of another run, with {differ[0]}: "
+                    "for a new run, set --trainer.callbacks.dirpath to another folder"
+                )
+            if trainer.strategy.restore_checkpoint_after_setup:  # the network is sharded already
+                raise InputError(f"{source} has {differ[0]}: evaluate it with --trainer.strategy auto")
+        self.name, self.model_args = saved["name"], saved["model_args"]
+        self._build(saved["label_names"], saved["in_chans"], False, saved["pretrained_cfg"])
+
+
+def _essentials(description: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "the model": description["name"],
+        "the model_args": description["model_args"],
+        "the classes": description["label_names"],
+        "the input size": description["pretrained_cfg"]["input_size"],
+    }
+
+
+def _timm_name(name: str) -> str:
+    """What ``timm.create_model`` takes for a name, a repository or a folder."""
+    if ":" in name:
+        return name
+    if Path(name, "config.json").expanduser().is_file():
+        return f"local-dir:{Path(name).expanduser()}"
+    bare = name.removeprefix("timm/")
+    if "/" in bare:
+        return f"hf-hub:{name}"
+    known = {*timm.list_models(), *timm.list_pretrained()}
+    if bare not in known:
+        near = get_close_matches(bare, known, n=1)
+        hint = f"did you mean {near[0]!r}?" if near else "see timm.list_pretrained()"
+        raise ValueError(f"--model.name {name}: no such model of timm, and no folder with a config.json: {hint}")
+    return bare
+
+
+def _reset_head(model: Any) -> None:
+    head = model.get_classifier()
+    for part in head if isinstance(head, tuple) else (head,):
+        for layer in part.modules():
+            if isinstance(layer, nn.Linear | nn.Conv2d):
+                layer.reset_parameters()
+
+
+def _warmup_cosine(step: int, warmup: int, steps: int) -> float:
+    if step < warmup:
+        return (step + 1) / (warmup + 1)
+    return 0.5 * (1 + math.cos(math.pi * min(1.0, (step - warmup) / max(1, steps - warmup))))
