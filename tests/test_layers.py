@@ -10,7 +10,7 @@ import lightning_dopt
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 LAYERS = """
-_checks _part _random _later _units
+_checks _part _identity _earlier _random _later _units
 comm topology schedules what slots pace compress optim outer apply combine transport
 corrections plan plans
 engine simulate forecast planner audit
@@ -20,13 +20,15 @@ strategies/_private strategies/options strategies/resume strategies/heads strate
 strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
 strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/bilevel_module
 strategies/bilevel strategies/__init__
-data callbacks report recipes cli __init__
+data callbacks report export recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
 
 
 def place(parts: tuple[str, ...]) -> str:
     """The folder or file in :data:`LAYERS` that a path within the package belongs to."""
+    if parts[:2] == ("_earlier", "removed"):
+        return "_earlier/removed"
     if parts[:1] == ("strategies",):
         return "/".join([*parts[:2], "__init__"][:2])
     return parts[0] if parts else "__init__"
