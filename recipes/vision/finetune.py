@@ -37,6 +37,7 @@ class Finetune(LightningModule):
         name: A model of timm, such as ``resnet18.a1_in1k``, a timm model on the hub as ``owner/name``, or a folder with one.
         image_size: Height and width of the model's input; ``None`` is the size that it was trained on.
         lr: Peak of the learning rate.
+        head_lr_factor: The new head learns this many times faster than the pretrained layers.
         weight_decay: Decay of matrices and kernels.
         warmup: Part of all steps in which the learning rate rises.
         freeze_statistics: Let BatchNorm use its pretrained statistics, in place of those of each batch.
@@ -53,6 +54,7 @@ class Finetune(LightningModule):
         *,
         image_size: int | None = None,
         lr: float = 5e-4,
+        head_lr_factor: float = 10.0,
         weight_decay: float = 0.05,
         warmup: float = 0.1,
         freeze_statistics: bool = False,
@@ -67,6 +69,7 @@ class Finetune(LightningModule):
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
         self.image_size = None if image_size is None else check_int(owner, "image_size", image_size, 1)
         self.lr = check_float(owner, "lr", lr, 0.0, open_low=True)
+        self.head_lr_factor = check_float(owner, "head_lr_factor", head_lr_factor, 0.0, open_low=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
         self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
         self.seed = check_int(owner, "seed", seed, 0)
@@ -168,10 +171,18 @@ class Finetune(LightningModule):
 
     def configure_optimizers(self) -> Any:
         """AdamW without decay of norms and biases, and a schedule over all steps."""
-        weights = [p for p in self.parameters() if p.requires_grad]
+        head = {id(p) for p in _head(self.model).parameters()}
+        kinds: dict[tuple[bool, bool], list[nn.Parameter]] = {}
+        for p in self.parameters():
+            if p.requires_grad:
+                kinds.setdefault((id(p) in head, p.dim() >= 2), []).append(p)
         groups = [
-            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
-            {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
+            {
+                "params": params,
+                "lr": self.lr * (self.head_lr_factor if new else 1.0),
+                "weight_decay": self.weight_decay * decays,
+            }
+            for (new, decays), params in kinds.items()
         ]
         optimizer = torch.optim.AdamW(groups, lr=self.lr)
         steps = self.trainer.estimated_stepping_batches
@@ -245,12 +256,16 @@ def _timm_name(name: str) -> str:
     return bare
 
 
-def _reset_head(model: Any) -> None:
+def _head(model: Any) -> nn.Module:
+    """The classifier; distilled models have two."""
     head = model.get_classifier()
-    for part in head if isinstance(head, tuple) else (head,):
-        for layer in part.modules():
-            if isinstance(layer, nn.Linear | nn.Conv2d):
-                layer.reset_parameters()
+    return nn.ModuleList(head if isinstance(head, tuple) else [head])
+
+
+def _reset_head(model: nn.Module) -> None:
+    for layer in _head(model).modules():
+        if isinstance(layer, nn.Linear | nn.Conv2d):
+            layer.reset_parameters()
 
 
 def _warmup_cosine(step: int, warmup: int, steps: int) -> float:
