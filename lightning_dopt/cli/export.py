@@ -1,0 +1,51 @@
+"""``dopt export``: write the model of a checkpoint for other tools."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import yaml
+from torch import nn
+
+from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.export import export_checkpoint
+from lightning_dopt.lightning import LightningModule, pytorch
+
+
+def export(words: Sequence[str]) -> str:
+    """Run ``dopt export``."""
+    given = _parser().parse_args(list(words))
+    start = partial(_module, given.config) if given.config else None
+    try:
+        return export_checkpoint(
+            given.checkpoint, given.folder, overwrite=given.overwrite, trust=given.trust, start=start
+        )
+    except ModuleNotFoundError as error:
+        raise ImportError(f"needs {error.name}: pip install 'lightning_dopt[finetune]'") from error
+
+
+def _module(config: str) -> nn.Module:
+    """Create the module of a run as ``dopt fit`` did: after the run's seed is set."""
+    parser = OneLine(prog="dopt export")
+    parser.add_subclass_arguments(LightningModule, "model", required=True)
+    settings = yaml.safe_load(Path(config).read_text())
+    if not isinstance(settings, dict) or "model" not in settings:
+        raise ValueError(f"--config={config}: has no entry 'model'; take the config.yaml next to the run's logs")
+    if type(seed := settings.get("seed_everything")) is int:
+        pytorch.seed_everything(seed, verbose=False)
+    return parser.make(parser.parse_object({"model": settings["model"]})).model
+
+
+def _parser() -> OneLine:
+    parser = OneLine(
+        prog="dopt export",
+        description="Write the mean model of a checkpoint for transformers, peft or timm; any other as safetensors.",
+    )
+    parser.add_argument("checkpoint", help="a file, the folder of a sharded checkpoint, or an address such as s3://...")
+    parser.add_argument("folder", help="where to write the model")
+    parser.add_argument("--overwrite", action="store_true", help="replace a model in the folder; other files stay")
+    parser.add_argument("--trust", action="store_true", help="also load a checkpoint with objects that may run code")
+    parser.add_argument("-c", "--config", help="the run's config.yaml, for checkpoints with updates instead of weights")
+    return parser

@@ -1,0 +1,76 @@
+"""Export a checkpoint into a folder, without losing what the folder holds."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import nn
+
+from lightning_dopt.export import formats
+from lightning_dopt.export.mean_model import mean_checkpoint
+
+_OF_A_MODEL = re.compile(
+    r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
+    r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map)\.json"
+)
+"""Files of an earlier model, which loaders would mix with those of the new one."""
+
+
+def export_checkpoint(
+    checkpoint: str | os.PathLike[str],
+    folder: str | os.PathLike[str],
+    *,
+    overwrite: bool = False,
+    trust: bool = False,
+    start: Callable[[], nn.Module] | None = None,
+) -> str:
+    """Write the mean model of a checkpoint, as ``dopt export`` does.
+
+    Args:
+        checkpoint: Of any strategy: a file, the folder of a sharded checkpoint, or an address of fsspec.
+        folder: A local folder; it is created.
+        overwrite: Replace a model in the folder. Other files always stay.
+        trust: Also load a checkpoint with objects that may run code.
+        start: For ``ZerothOrderStrategy(save="updates")``: creates the module with the weights that the run began with.
+
+    Returns:
+        A line that says what was written and how to load it.
+
+    Raises:
+        ValueError: the checkpoint cannot be exported.
+        OSError: a file is missing, or the folder holds a model already or cannot be written.
+    """
+    if "://" in str(folder):
+        raise ValueError(f"{folder}: must be a local folder; upload it afterwards")
+    target = Path(folder).expanduser()
+    if target.exists() and not target.is_dir():
+        raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
+    old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
+    _refuse_files(target, old, overwrite)
+    saved = mean_checkpoint(os.path.expanduser(checkpoint), trust, start)
+    if not saved["state_dict"]:
+        raise ValueError(f"{checkpoint} holds no weights")
+    target.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target, prefix=".export") as part:  # an error leaves the old model whole
+        code = formats.write(saved["state_dict"], saved.get(formats.KEY), Path(part))
+        new = {file.name for file in Path(part).iterdir()}
+        _refuse_files(target, {name for name in new if (target / name).exists()}, overwrite)
+        for name in new:
+            if Path(part, name).is_file():  # safetensors lets only the owner read its files
+                Path(part, name).chmod(target.stat().st_mode & 0o666)
+            os.replace(Path(part, name), target / name)
+    for name in old - new:
+        (target / name).unlink()
+    step = f" of step {saved['global_step']}" if "global_step" in saved else ""
+    return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
+
+
+def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:
+    if names and not overwrite:
+        raise FileExistsError(
+            f"{folder / min(names)} exists: take another folder, or replace its model with --overwrite"
+        )

@@ -1,0 +1,146 @@
+"""Write a state dict in the format of the library that its model is from."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.export.causal_lm import ADAPTER, unzip
+
+KEY = "lightning_dopt.export"
+"""Entry of a checkpoint that describes its model: ``kind``, ``prefix``, and what the writer of this kind needs."""
+
+State = dict[str, Any]
+
+
+def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
+    """Write a model into an empty folder.
+
+    Args:
+        state: The state dict of a ``LightningModule``.
+        about: The entry :data:`KEY` of its checkpoint; ``None`` writes the state dict as it is.
+        folder: Where to write.
+
+    Returns:
+        The code that loads the model, with ``FOLDER`` for the folder.
+
+    Raises:
+        ValueError: the description does not fit the weights.
+    """
+    if about is None:
+        return _plain(state, folder)
+    kind, prefix = about.get("kind"), about.get("prefix", "")
+    if kind not in _WRITERS:
+        raise ValueError(f"checkpoint[{KEY!r}] has the kind {kind!r}; known are {', '.join(_WRITERS)}")
+    names = {name: name.replace("_orig_mod.", "") for name in state}  # torch.compile wraps modules
+    own = {new.removeprefix(prefix): state[old] for old, new in names.items() if new.startswith(prefix)}
+    if not own:
+        raise ValueError(f"checkpoint[{KEY!r}] has the prefix {prefix!r}, with which no weight begins")
+    try:
+        return _WRITERS[kind](own, about, folder)
+    except KeyError as error:
+        raise ValueError(f"checkpoint[{KEY!r}] of the kind {kind!r} lacks {error}") from error
+
+
+def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    """Save through the model's class, which knows the names of its weights in files, and which of them are tied."""
+    import transformers
+
+    unzip(about["files"], folder)
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    kind = getattr(transformers, about["class"], None)
+    if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
+        raise ValueError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
+    with torch.device("meta"):
+        model: Any = kind(config)
+    _assign(model, state)
+    model.tie_weights()
+    if (folder / "generation_config.json").exists():
+        model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
+    model.save_pretrained(folder)
+    return f"transformers.{about['class']}.from_pretrained(FOLDER)"
+
+
+def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    unzip(about["files"], folder)
+    adapter = {
+        "base_model.model." + name.removeprefix("base_model.model.").replace(f".modules_to_save.{ADAPTER}", ""): value
+        for name, value in state.items()
+        if ADAPTER in name.split(".")
+    }
+    if not adapter:
+        raise ValueError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
+    _save(
+        {name.replace(f".{ADAPTER}", ""): value for name, value in adapter.items()},
+        folder / "adapter_model.safetensors",
+    )
+    base = json.loads((folder / "adapter_config.json").read_text())["base_model_name_or_path"]
+    return f"peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained({base!r}), FOLDER)"
+
+
+def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    import timm
+
+    arguments = {"in_chans": about["in_chans"], **about.get("model_args", {})}
+    name = about["name"].partition(".")[0] if ":" not in about["name"] else about["pretrained_cfg"]["architecture"]
+    with torch.device("meta"):
+        model = timm.create_model(name, num_classes=about["num_classes"], **arguments)
+    _assign(model, state)
+    sources = ("url", "file", "state_dict", "hf_hub_id", "hf_hub_filename", "source", "architecture", "custom_load")
+    of_old_labels = ("label_offset", "label_names", "label_descriptions")
+    settings = {key: value for key, value in about["pretrained_cfg"].items() if key not in (*sources, *of_old_labels)}
+    # Without first_conv timm does not adapt the first layer to the channels again.
+    settings |= {"num_classes": about["num_classes"], "first_conv": None}
+    config = {
+        "architecture": name,
+        "num_classes": about["num_classes"],
+        "label_names": list(about["label_names"]),
+        "model_args": arguments,
+        "pretrained_cfg": settings,
+    }
+    (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
+    _save(state, folder / "model.safetensors")
+    return 'timm.create_model("local-dir:" + FOLDER, pretrained=True)'
+
+
+def _plain(state: State, folder: Path) -> str:
+    """Write every tensor under each of its names, so that ``load_state_dict`` takes the result as it is."""
+    tensors = {name: v for name, v in state.items() if isinstance(v, Tensor) and v.layout == torch.strided}
+    others = {name: value for name, value in state.items() if name not in tensors}
+    _save(tensors, folder / "model.safetensors")
+    code = 'safetensors.torch.load_file(FOLDER + "/model.safetensors")'
+    if others:
+        torch.save(others, folder / "extra_state.pt")
+        code += ' | torch.load(FOLDER + "/extra_state.pt")'
+    return f"module.load_state_dict({code})"
+
+
+def _assign(model: torch.nn.Module, state: State) -> None:
+    try:
+        model.load_state_dict(state, assign=True)
+    except RuntimeError as error:
+        raise ValueError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
+
+
+def _save(tensors: Mapping[str, Tensor], file: Path) -> None:
+    """Write safetensors, which takes neither views nor tensors that share memory."""
+    from safetensors.torch import save_file
+
+    seen, separate = set(), {}
+    for name, tensor in tensors.items():
+        memory = tensor.untyped_storage().data_ptr()
+        separate[name] = (tensor.clone() if memory in seen else tensor).contiguous()
+        seen.add(memory)
+    save_file(separate, str(file), metadata={"format": "pt"})
+
+
+_WRITERS: dict[Any, Callable[[State, Mapping[str, Any], Path], str]] = {
+    "transformers": _transformers,
+    "peft": _peft,
+    "timm": _timm,
+}
