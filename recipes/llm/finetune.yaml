@@ -1,0 +1,34 @@
+# Fine-tune a causal language model on your texts or chats, whole or with LoRA.
+# Command:   dopt fit -c llm/finetune --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
+#            (in a clone also: dopt fit -c recipes/llm/finetune.yaml)
+# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
+# Stopped:   the same command continues the run; --trainer.callbacks.dirpath FOLDER starts another one
+# Export:    dopt export runs/llm_finetune/checkpoints/last.ckpt my_model
+# Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
+# Expected:  val/loss falls, and the samples at the end answer in the style of the data
+
+seed_everything: 0
+ckpt_path: last
+trainer:
+  accelerator: auto
+  devices: auto
+  strategy: slow_link
+  max_epochs: 3
+  num_sanity_val_steps: 0
+  log_every_n_steps: 10
+  logger:
+    class_path: lightning.pytorch.loggers.CSVLogger
+    init_args: {save_dir: runs, name: llm_finetune}
+  callbacks:
+    - class_path: lightning_dopt.recipes.last_checkpoint.LastCheckpoint
+      init_args: {dirpath: runs/llm_finetune/checkpoints, every_n_train_steps: 500}
+model:
+  class_path: lightning_dopt.recipes.llm.finetune.CausalLM
+  init_args:
+    name: HuggingFaceTB/SmolLM2-135M-Instruct
+    lora: 0  # such as 8: trains and sends adapters only
+data:
+  class_path: lightning_dopt.recipes.llm.finetune.TextData
+  init_args:
+    path: null  # a file or a folder; null takes the example chats of the package
+    batch_size: 4

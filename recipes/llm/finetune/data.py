@@ -1,0 +1,252 @@
+"""The data module of ``llm/finetune``: texts, prompts with answers, or chats, from the files of each site."""
+
+from __future__ import annotations
+
+import codecs
+import math
+from collections.abc import Callable, Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, Dataset
+
+from lightning_dopt._checks import check_float, check_int
+from lightning_dopt.data import PartitionSampler
+from lightning_dopt.lightning import LightningDataModule, rank_zero_info
+from lightning_dopt.strategies.resume.rank_files import RankFiles
+
+from ...sites import PAD, InputError, Shares, gather, on_every_rank
+from . import files, rows
+from .chats import plain_template
+from .examples import IGNORED, Examples, tokenize
+from .records import Columns, Record
+
+EXAMPLE = Path(__file__).with_name("chats.jsonl")
+"""Model-written chats about this package."""
+_CONTEXT = 1024
+_SAMPLE_PROMPT = 16
+"""Tokens of a text that a sample continues."""
+
+
+class TextData(LightningDataModule):
+    """Reads and tokenizes files for a :class:`CausalLM`.
+
+    Ranks with equal data divide it; a rank with other data reads all of its own. An epoch ends when every rank has read its
+    examples, and ranks with fewer repeat theirs meanwhile.
+
+    Args:
+        path: A file (JSONL, JSON, CSV, TSV, parquet or text) or a folder of them; ``None`` takes the example chats of the package.
+        val_path: The same for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
+        val_fraction: The share of the examples that is held out; 0 trains without validation.
+        max_val: The largest number of examples that is held out.
+        columns: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
+        context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
+        batch_size: Examples in a batch of each rank.
+        encoding: Of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
+        seed: Of the order of the examples.
+
+    Raises:
+        ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
+    """
+
+    def __init__(
+        self,
+        path: str | None = None,
+        *,
+        val_path: str | None = None,
+        val_fraction: float = 0.1,
+        max_val: int = 500,
+        columns: list[str] | None = None,
+        context: int | None = None,
+        batch_size: int = 4,
+        encoding: str | None = None,
+        seed: int = 0,
+    ) -> None:
+        super().__init__()
+        name = type(self).__name__
+        self.path = str(EXAMPLE if path is None else path)
+        self.val_path = val_path
+        self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
+        self.max_val = check_int(name, "max_val", max_val, 1)
+        self.columns = Columns(columns)
+        self.context = None if context is None else check_int(name, "context", context, 2)
+        self.batch_size = check_int(name, "batch_size", batch_size, 1)
+        self.seed = check_int(name, "seed", seed, 0)
+        try:
+            self.encoding = None if encoding is None else codecs.lookup(encoding).name
+        except LookupError as error:
+            raise InputError(f"--data.encoding={encoding}: unknown; such as utf-8, cp1252 or gb18030") from error
+        self._files, self._val_files = files.splits(self.path, files.find(self.path, "--data.path"))
+        if val_path is not None:
+            self._val_files = files.find(val_path, "--data.val_path")
+            held_out = {file.resolve() for file in self._val_files}
+            self._files = [file for file in self._files if file.resolve() not in held_out]
+            if not self._files:
+                raise InputError(
+                    f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on"
+                )
+        for file in (*self._files, *self._val_files):  # most mistakes show here, before other ranks wait for this one
+            next(self._records([file]), None)
+        self.tokens_per_example = 1.0
+        """The mean number of tokens with a loss in the training examples of all ranks."""
+
+    def _records(self, chosen: list[Path]) -> Iterator[tuple[str, Record]]:
+        for file in chosen:
+            yield from rows.records(file, self.columns, self.encoding)
+
+    # ------------------------------------------------------------------ setup
+
+    def setup(self, stage: str) -> None:
+        """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
+        assert self.trainer is not None
+        module: Any = self.trainer.lightning_module
+        self.train, self.val = on_every_rank(self.trainer, lambda: self._read(module))
+        self._shares = Shares(self.trainer, self.train.fingerprint, len(self.train))
+        self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
+        self._shares.training()  # refuses too little data
+        own = {
+            "replica": self._shares.replica,
+            "fingerprint": self.train.fingerprint,
+            "tokens": self.train.targets[self._shares.own].double().mean().item(),
+            "chats": self.train.examples.chats + self.val.examples.chats,
+            "batch_size": self.batch_size,
+            "line": f"{self.path}: {len(self.train):,} examples with {int(self.train.targets.sum()):,} tokens to train on, "
+            f"{len(self.val):,} for validation",
+        }
+        ranks = gather(self.trainer, own)
+        if len({rank["batch_size"] for rank in ranks}) > 1:
+            raise InputError(f"--data.batch_size must be equal on all ranks, not {[r['batch_size'] for r in ranks]}")
+        self.tokens_per_example = sum(rank["tokens"] for rank in ranks) / len(ranks)
+        self._fingerprints = {rank["replica"]: rank["fingerprint"] for rank in ranks}
+        if any(rank["chats"] for rank in ranks) and not module.tokenizer.chat_template:
+            module.tokenizer.chat_template = plain_template(module.tokenizer)  # is exported with the model
+        for fingerprint, line in {rank["fingerprint"]: rank["line"] for rank in ranks}.items():
+            readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
+            rank_zero_info(f"rank {', '.join(readers)}: {line}")
+
+    def _read(self, module: Any) -> tuple[Split, Split]:
+        limit = module.max_context
+        if self.context is not None and limit is not None and self.context > limit:
+            raise InputError(f"--data.context={self.context}: {module.name} takes at most {limit} tokens")
+        self._context = self.context or min(_CONTEXT, limit or _CONTEXT)
+        examples = tokenize(self._records(self._files), module.tokenizer, self._context, self.path)
+        everything = torch.arange(len(examples))
+        if self._val_files:
+            val = tokenize(self._records(self._val_files), module.tokenizer, self._context, str(self._val_files[0]))
+            return Split(examples, everything), Split(val, torch.arange(len(val)))
+        # By their hashes, so that copies of an example are on one side, and ranks agree without a seed.
+        distinct = examples.digests.unique()
+        count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
+        if count == len(distinct):
+            raise InputError(
+                f"{self.path}: {len(distinct)} distinct example(s) are too few to hold some out; add data, or set "
+                "--data.val_fraction 0 or a smaller --data.context"
+            )
+        held_out = torch.isin(examples.digests, distinct[:count])
+        return Split(examples, everything[~held_out]), Split(examples, everything[held_out])
+
+    # ------------------------------------------------------------------ loaders
+
+    def train_dataloader(self) -> DataLoader:
+        """Full batches, and equally many on all ranks."""
+        shares = self._shares
+        longest = max(math.ceil(size / readers) for (_, size), readers in shares.sites.items())
+        seed = self.seed * shares.replicas + shares.replica
+        sampler = _Continuing(shares.own, seed, length=self._filled(longest))
+        if self.trainer is not None and not isinstance(self.trainer.strategy, RankFiles):
+            progress: Any = self.trainer.fit_loop.epoch_loop.batch_progress
+            sampler.used = lambda: progress.current.ready * self.batch_size
+        return self._loader(self.train, sampler)
+
+    def val_dataloader(self) -> DataLoader | list[DataLoader]:
+        """Each example once, on one replica; examples without targets fill the batches."""
+        if not self._val_shares.total:
+            return []
+        indices = self._val_shares.validation().indices
+        filling = torch.full((self._filled(len(indices)) - len(indices),), PAD)
+        return self._loader(self.val, PartitionSampler(torch.cat([indices, filling]), shuffle=False))
+
+    def _filled(self, examples: int) -> int:
+        return math.ceil(examples / self.batch_size) * self.batch_size
+
+    def _loader(self, split: Split, sampler: PartitionSampler) -> DataLoader:
+        return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=_collate)
+
+    def prompts(self, count: int) -> list[list[int]]:
+        """Return beginnings of validation examples, or else of training examples: up to an answer, or a few tokens of a text."""
+        split = self.val if len(self.val) else self.train
+        found = []
+        for index in split.examples.digests[split.indices].argsort()[:count].tolist():
+            inputs, targets = split[index]
+            answer = int((targets != IGNORED).nonzero()[0])
+            found.append(inputs[: answer + 1 if answer else _SAMPLE_PROMPT].tolist())
+        return found
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """What a resumed run must have in common with this one."""
+        options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
+        return {"options": options, "fingerprints": self._fingerprints}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Refuse to continue a run with other data.
+
+        Raises:
+            InputError: an option or the examples differ.
+        """
+        trainer = self.trainer
+        if trainer is None or trainer.state.fn != "fit":
+            return
+        now = self.state_dict()
+        for name, value in state_dict["options"].items():
+            if now["options"][name] != value:
+                raise another_run(trainer, f"--data.{name} {value}, not {now['options'][name]}")
+        for replica, fingerprint in state_dict["fingerprints"].items():
+            if self._fingerprints.get(replica, fingerprint) != fingerprint:
+                raise another_run(trainer, f"other training examples on rank {replica}")
+
+
+def another_run(trainer: Any, difference: str) -> InputError:
+    """Return the error for a checkpoint that this run must not continue."""
+    return InputError(
+        f"{trainer.ckpt_path} is of a run with {difference}: for a new run take another --trainer.callbacks.dirpath, or "
+        "remove this checkpoint"
+    )
+
+
+class Split(Dataset[tuple[Tensor, Tensor]]):
+    """Some of the examples, as inputs and targets; the index :data:`PAD` gives one without a loss."""
+
+    def __init__(self, examples: Examples, indices: Tensor) -> None:
+        self.examples, self.indices = examples, indices
+        self.targets = examples.targets[indices]
+        self.fingerprint = examples.fingerprint(indices)
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        if index == PAD:
+            return torch.tensor([0]), torch.tensor([IGNORED])
+        return self.examples[int(self.indices[index])]
+
+
+class _Continuing(PartitionSampler):
+    """Continues a resumed epoch, under strategies that would read it from its beginning again, such as DDP."""
+
+    used: Callable[[], int] = int
+    """Returns the number of examples that this epoch has trained on."""
+
+    def __iter__(self) -> Iterator[int]:
+        yield from islice(super().__iter__(), self.used(), None)  # lazily: Lightning restores its counters late
+
+
+def _collate(examples: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
+    """Pad on the right: a causal model then needs no attention mask."""
+    inputs, targets = map(list, zip(*examples, strict=True))
+    return pad_sequence(inputs, batch_first=True), pad_sequence(targets, batch_first=True, padding_value=IGNORED)

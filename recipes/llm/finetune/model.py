@@ -1,0 +1,272 @@
+"""The module of ``llm/finetune``: a pretrained causal language model, trained whole or with LoRA."""
+
+from __future__ import annotations
+
+import math
+import os
+import zlib
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torchmetrics.text import Perplexity
+
+from lightning_dopt import export
+from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.export import causal_lm
+from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_info
+from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
+
+from ...sites import InputError, gather
+from .data import TextData, another_run
+from .examples import IGNORED
+from .files import first_line
+from .samples import generate
+
+_RUN = "lightning_dopt.llm_finetune"
+"""Entry of a checkpoint with what a resumed run must have in common with it."""
+
+
+class CausalLM(LightningModule):
+    """Fine-tunes a causal language model of ``transformers`` on the batches of :class:`TextData`.
+
+    The loss of a batch is the sum over its tokens, divided by the number of tokens in an average batch. So every token has the
+    same weight, whichever batch, micro-batch or rank it is in, and ranks need not exchange counts.
+
+    Args:
+        name: A model on the hub, or a folder that ``save_pretrained`` has written.
+        lora: The rank of LoRA adapters in all linear layers of the blocks; 0 trains all weights.
+        lr: The highest learning rate of AdamW; ``None`` means 1e-4, and 1e-3 with LoRA.
+        warmup: The share of the steps in which the learning rate rises; it then falls linearly to 0.
+        weight_decay: Of matrices.
+        dtype: Of the pretrained weights; ``"bfloat16"`` halves their memory and needs LoRA, whose weights stay float32.
+        activation_checkpointing: Compute activations again in the backward pass instead of keeping them.
+        chat_template: A file with a Jinja template, in place of the model's.
+        samples: The number of samples that are generated after training.
+        sample_tokens: The largest number of tokens in each.
+
+    Raises:
+        ValueError: an option out of range, or a model that cannot be loaded.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        lora: int = 0,
+        lr: float | None = None,
+        warmup: float = 0.05,
+        weight_decay: float = 0.0,
+        dtype: Literal["float32", "bfloat16"] = "float32",
+        activation_checkpointing: bool = False,
+        chat_template: str | None = None,
+        samples: int = 3,
+        sample_tokens: int = 48,
+    ) -> None:
+        super().__init__()
+        owner = type(self).__name__
+        self.name = os.path.expanduser(name)
+        self.lora = check_int(owner, "lora", lora, 0)
+        default = 1e-3 if lora else 1e-4
+        self.lr = default if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
+        self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
+        self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
+        self.weights_dtype = check_choice(owner, "dtype", dtype, ("float32", "bfloat16"))
+        self.samples = check_int(owner, "samples", samples, 0)
+        self.sample_tokens = check_int(owner, "sample_tokens", sample_tokens, 1)
+        if dtype != "float32" and not lora:
+            raise InputError(
+                f"--model.dtype={dtype}: would round small updates away; add --model.lora 8, or take --trainer.precision "
+                "bf16-mixed instead"
+            )
+        self.model, self.tokenizer = _load(self.name, lora, dtype)
+        if chat_template is not None:
+            self.tokenizer.chat_template = Path(chat_template).expanduser().read_text(encoding="utf-8-sig")
+        config = self.model.config.get_text_config()
+        self.max_context: int | None = getattr(config, "max_position_embeddings", None)
+        if activation_checkpointing:
+            if not self.model.supports_gradient_checkpointing:
+                raise InputError(f"--model.activation_checkpointing: {type(self.model).__name__} does not support it")
+            self.model.gradient_checkpointing_enable({"use_reentrant": False})
+        # Pipelines call the model with one tensor, so this cannot be an argument of the call.
+        self._use_cache, config.use_cache = getattr(config, "use_cache", True), False
+        self.model.train()
+        self.perplexity = Perplexity()
+        self.strict_loading = not lora  # checkpoints leave frozen weights out
+        self._pretrained = _digest(self.model)
+        self._about: dict[str, Any] | None = None
+
+    def setup(self, stage: str) -> None:
+        """Refuse ranks that have loaded different models or options. Collective."""
+        if stage != "fit":
+            return
+        if not isinstance(self.trainer.datamodule, TextData):  # type: ignore[attr-defined]
+            raise InputError(f"{type(self).__name__} trains on the data module TextData")
+        first, *others = gather(self.trainer, self._run())
+        for rank, other in enumerate(others, 1):
+            if difference := _difference(other, first):
+                raise InputError(
+                    f"rank {rank} has {difference} as on rank 0: give all ranks the same model and options"
+                )
+
+    # ------------------------------------------------------------------ steps
+
+    def _predict(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the logits and the targets of the positions with a loss."""
+        inputs, targets = batch
+        trained = targets != IGNORED
+        logits = self.model(inputs).logits[trained]
+        return logits.to(torch.promote_types(logits.dtype, torch.float32)), targets[trained]
+
+    def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
+        """Return the loss; ``train/loss`` is the mean over the tokens of this rank's batch."""
+        logits, targets = self._predict(batch)
+        total = functional.cross_entropy(logits, targets, reduction="sum")
+        self.log("train/loss", total.detach() / len(targets), prog_bar=True, batch_size=len(targets))
+        return total / (len(batch[0]) * self._data.tokens_per_example)
+
+    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        """Log the loss and the perplexity over the tokens of all ranks."""
+        logits, targets = self._predict(batch)
+        mean = functional.cross_entropy(logits, targets, reduction="sum") / max(1, len(targets))
+        self.log("val/loss", mean, prog_bar=True, batch_size=len(targets), sync_dist=True)
+        self.perplexity.update(logits[None], targets[None])
+        self.log("val/perplexity", self.perplexity, batch_size=len(targets))
+
+    def configure_optimizers(self) -> Any:
+        """AdamW, or SGD for a strategy without gradients; with a warm-up and a linear decay."""
+        trained = [p for p in self.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in trained if p.dim() > 1], "weight_decay": self.weight_decay},
+            {"params": [p for p in trained if p.dim() <= 1], "weight_decay": 0.0},
+        ]
+        kind = torch.optim.SGD if isinstance(self.trainer.strategy, ZerothOrderStrategy) else torch.optim.AdamW
+        optimizer = kind([group for group in groups if group["params"]], lr=self.lr)
+        factor = partial(_lr_factor, steps=self.trainer.estimated_stepping_batches, warmup=self.warmup)
+        # A function, unlike another callable, is not saved: a run that is extended takes the new number of steps.
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factor(step))
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+
+    @property
+    def _data(self) -> TextData:
+        return self.trainer.datamodule  # type: ignore[attr-defined]
+
+    # ------------------------------------------------------------------ samples
+
+    def on_train_end(self) -> None:
+        """Generate with a sharded model, which needs all ranks and their devices."""
+        if self.samples and self._sharded:
+            self.unshard()  # type: ignore[operator]
+            self._print_samples()
+            self.reshard()  # type: ignore[operator]
+
+    def on_fit_end(self) -> None:
+        """Generate on rank 0, when a pipeline has made the model whole again."""
+        strategy = self.trainer.strategy
+        whole = strategy.whole_at_end if isinstance(strategy, PipelineStrategy) else not self._sharded
+        if self.samples and whole and self.trainer.is_global_zero:
+            device = self.model.device
+            self.model.to(strategy.root_device)
+            self._print_samples()
+            self.model.to(device)
+
+    @property
+    def _sharded(self) -> bool:
+        return isinstance(self.trainer.strategy, ModelParallelStrategy)
+
+    def _print_samples(self) -> None:
+        prompts = self._data.prompts(self.samples)
+        with self.trainer.precision_plugin.forward_context():
+            texts = generate(self.model, self.tokenizer, prompts, self.sample_tokens, self.max_context, self._sharded)
+        for number, (prompt, answer) in enumerate(texts, 1):
+            rank_zero_info(f"\nsample {number}\n  given:     {prompt!r}\n  generated: {answer!r}")
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def _run(self) -> dict[str, Any]:
+        options = {"lora": self.lora, "lr": self.lr, "warmup": self.warmup, "weight_decay": self.weight_decay}
+        return {"name": self.name, "pretrained": self._pretrained, "options": {**options, "dtype": self.weights_dtype}}
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Add what ``dopt export`` and a resumed run need, and leave frozen weights out."""
+        if self._about is None:
+            config = self.model.config.get_text_config()
+            config.use_cache = self._use_cache
+            self._about = export.describe(self.model, self.tokenizer)
+            config.use_cache = False
+            name = os.path.abspath(self.name) if os.path.isdir(self.name) else self.name
+            self._about["start"] = {"name": name, "lora": self.lora, "dtype": self.weights_dtype}
+        converted = {"bf16-true": "bfloat16", "16-true": "float16", "64-true": "float64"}.get(self.trainer.precision)
+        checkpoint[export.KEY] = {**self._about, "converted": converted}
+        checkpoint[_RUN] = self._run()
+        if self.lora and not self._sharded:  # a sharded checkpoint is loaded with all its entries
+            frozen = {name for name, p in self.named_parameters(remove_duplicate=False) if ".lora_" not in name}
+            checkpoint["state_dict"] = {k: v for k, v in checkpoint["state_dict"].items() if k not in frozen}
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Refuse the checkpoint of another model, or, to continue training, of other options.
+
+        Raises:
+            InputError: it is one.
+        """
+        trainer = self._trainer
+        saved, now = checkpoint.get(_RUN), self._run()
+        if saved is not None and (trainer is None or trainer.state.fn != "fit"):
+            saved = {**saved, "options": {"lora": saved["options"]["lora"]}}
+        if difference := "another recipe" if saved is None else _difference(saved, now):
+            raise another_run(trainer, difference) if trainer else InputError(f"the checkpoint has {difference}")
+
+
+def _load(name: str, lora: int, dtype: str) -> tuple[Any, Any]:
+    """Load a model and its tokenizer.
+
+    Raises:
+        InputError: with the cause in one line.
+    """
+    import transformers
+
+    if not os.path.isdir(name) and (os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1):
+        raise InputError(f"--model.name={name}: no such folder")
+    if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
+        adapter = "; it has a LoRA adapter: merge it into its model" * os.path.exists(f"{name}/adapter_config.json")
+        raise InputError(f"--model.name={name}: the folder has no config.json{adapter}")
+    try:
+        model = causal_lm.load(name, lora, dtype)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+    except ModuleNotFoundError:
+        raise
+    except Exception as error:  # of the hub, safetensors or the model's own code
+        raise InputError(f"--model.name={name}: cannot load a causal language model: {first_line(error)}") from error
+    if tokenizer.eos_token_id is None or not tokenizer("a", add_special_tokens=False)["input_ids"]:
+        raise InputError(f"--model.name={name}: has no tokenizer with a token for the end of a text")
+    return model, tokenizer
+
+
+def _digest(model: Any) -> int:
+    """Return a checksum of the pretrained weights."""
+    checksum = 0
+    for name, parameter in model.named_parameters():
+        if ".lora_" not in name:
+            checksum = zlib.crc32(parameter.detach().flatten().view(torch.uint8).numpy().data, checksum)
+    return checksum
+
+
+def _difference(run: dict[str, Any], other: dict[str, Any]) -> str:
+    """Say how a run differs from another; folders with equal weights may have different names."""
+    for name, value in run["options"].items():
+        if value != other["options"][name]:
+            return f"--model.{name} {value}, not {other['options'][name]}"
+    if run["pretrained"] != other["pretrained"]:
+        same_name = run["name"] == other["name"]
+        return f"other weights in {run['name']}" if same_name else f"--model.name {run['name']}, not {other['name']}"
+    return ""
+
+
+def _lr_factor(step: int, steps: float, warmup: float) -> float:
+    if not 0 < steps < math.inf:
+        return 1.0
+    rising = math.ceil(warmup * steps)
+    return (step + 1) / rising if step < rising else max(0.0, steps - step) / max(1, steps - rising)
