@@ -6,9 +6,8 @@
    measure the validation loss as they go. The learning rate is the one of ``--lr`` with which DDP ends best; all arms use
    it. With ``--tuned`` each arm has its own best of these, times its factor in ``FACTORS``. The first seed chooses the rate;
    with several ``--seeds`` losses are means over them.
-2. *How long a step takes.* The same arms take a few steps without a limit and, with ``--link-tool PROGRAM`` (one that takes
-   ``-n N --mbit R -- COMMAND`` and starts each rank behind a link of that speed), behind each link of ``--links``. There the
-   bytes that the network interface has sent are shown, too.
+2. *How long a step takes.* The same arms take a few steps without a limit and behind each link of ``--links``, which
+   ``dopt slow`` makes. There the bytes that the network interface has sent are shown, too.
 
 The time to a loss is the number of steps of part 1 (interpolated) times the time of part 2. The loss is the one that DDP
 has after three quarters of its steps.
@@ -36,9 +35,11 @@ import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
 import lightning_dopt as dopt
+from benchmarks.ranks import add_link_tool, behind_links, interface, links_work
 from benchmarks.runs import Runs, Tuned
 from benchmarks.step_time import Timer
 from lightning_dopt.compress import FP8, QSGD, BlockTopK, DCTTopK, TernGrad
+from lightning_dopt_command.slow import interface_bytes
 from recipes.llm import ByteGPT, TextFolder
 from recipes.vision import ImageData, TimmClassifier
 
@@ -146,10 +147,7 @@ class CountingTimer(Timer):
         self.last = self._sent()
 
     def _sent(self) -> int:
-        if self.interface is None:
-            return 0
-        line = next(x for x in Path("/proc/net/dev").read_text().splitlines() if x.strip().startswith(self.interface))
-        return int(line.split(":")[1].split()[8])
+        return 0 if self.interface is None else interface_bytes(self.interface)[0]
 
     @property
     def sent(self) -> list[int]:
@@ -173,7 +171,7 @@ def fit(arm: str, args: argparse.Namespace, lr: float, seed: int, steps: int, me
     L.seed_everything(seed, verbose=False)
     world, local = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
     model, data = task(args, arm, lr, args.steps)
-    timer, losses, s = CountingTimer(os.environ.get("SLOWNET_IF")), Losses(), strategy(arm, steps)
+    timer, losses, s = CountingTimer(interface()), Losses(), strategy(arm, steps)
     validation = {"val_check_interval": steps // POINTS, "check_val_every_n_epoch": None} if measure else {}
     trainer = L.Trainer(
         accelerator="cpu", devices=local, num_nodes=world // local, strategy=s, max_steps=steps, logger=False,
@@ -297,7 +295,7 @@ def main() -> None:
     p.add_argument("--lr", nargs="+", type=float, default=[1e-3, 2e-3, 4e-3])
     p.add_argument("--tuned", action="store_true", help="each arm has its own best learning rate")
     p.add_argument("--width", type=int, default=144, help="of the GPT: 144 are 1.03 million parameters")
-    p.add_argument("--link-tool", default="")
+    add_link_tool(p)
     p.add_argument("--links", nargs="*", type=float, default=[100.0, 20.0], help="Mbit/s")
     p.add_argument("--json", type=Path, help="keeps results; what it has is not measured again")
     p.add_argument("--part", help=argparse.SUPPRESS)
@@ -318,16 +316,15 @@ def main() -> None:
 
 def compare(args: argparse.Namespace) -> None:
     """Both parts, and the table."""
-    torchrun = ["-m", "torch.distributed.run", "--nproc_per_node=2", "--standalone"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node=2", "--standalone"]
     launchers = {"no limit": torchrun}
-    for mbit in args.links if args.link_tool else []:
-        link = [args.link_tool, "-n", "2", "--mbit", f"{mbit:g}", "--show", "first", "--timeout", "1800", "--"]
-        launchers[f"{mbit:g} Mbit/s"] = [*link, sys.executable]
+    for mbit in args.links if links_work(args.link_tool) else []:
+        launchers[f"{mbit:g} Mbit/s"] = [*behind_links(2, mbit, link_tool=args.link_tool), sys.executable]
 
     def part(title: str, launcher: list[str]) -> None:
         print(title, flush=True)
         module = ["-m", "benchmarks.end_to_end", *sys.argv[1:], f"--part={title}", f"--json={args.json}"]
-        subprocess.run([sys.executable, *launcher, *module], env=dict(os.environ, OMP_NUM_THREADS="1"), check=True)
+        subprocess.run([*launcher, *module], env=dict(os.environ, OMP_NUM_THREADS="1"), check=True)
 
     def missing(*what: Any) -> dict[str, Any]:
         raise SystemExit(f"{args.json}: the ranks have not written {what}")

@@ -1,11 +1,10 @@
 """Forecast against measured time per step, for random plans on real processes behind links.
 
-``python -m benchmarks.forecasts --link-tool PROGRAM`` draws ``--plans`` plans with a codec, a length of rounds, an overlap and a
+``python -m benchmarks.forecasts`` draws ``--plans`` plans with a codec, a length of rounds, an overlap and a
 topology, each for 2 to 4 ranks and a link speed, runs them, and prints the time per step next to that of
 :func:`~lightning_dopt.forecast.forecast`. This gets the time of a step without communication at the same place, and the processor
 time that the plan takes for encoding and bookkeeping, measured in a simulation. The model is small, and a step sleeps instead of
-computing, so that other programs on the machine disturb little. ``PROGRAM`` takes ``-n N
---mbit R --ms L -- COMMAND`` and starts each rank behind a link of that speed.
+computing, so that other programs on the machine disturb little. Links are those of ``dopt slow``.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from benchmarks.ranks import run_ranks
+from benchmarks.ranks import add_link_tool, run_ranks
 from lightning_dopt import (
     Complete,
     Difference,
@@ -178,7 +177,7 @@ def main() -> None:
     p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     p.add_argument("--plans", type=int, default=20)
     p.add_argument("--seed", type=int, default=0)
-    p.add_argument("--link-tool", required=True)
+    add_link_tool(p)
     p.add_argument("--json", default="", metavar="FILE")
     p.add_argument("--cases", nargs="+", type=int, help=argparse.SUPPRESS)  # on each rank
     args = p.parse_args()
@@ -191,7 +190,7 @@ def main() -> None:
     numbered = enumerate(draw(args.plans, args.seed))
     for place, group in groupby(numbered, key=lambda each: each[1].place):
         cases = dict(group)
-        options = [f"--plans={args.plans}", f"--seed={args.seed}", "--link-tool=-", "--cases", *map(str, cases)]
+        options = [f"--plans={args.plans}", f"--seed={args.seed}", "--cases", *map(str, cases)]
         found = run_ranks("benchmarks.forecasts", options, place.n, args.link_tool, place.mbit, place.ms)
         if found is None:
             raise SystemExit(1)

@@ -1,6 +1,6 @@
 """Local updates behind slow links: loss, bytes, step time and time to a loss, beside DDP, its hooks and torchft's DiLoCo.
 
-``python -m benchmarks.local_updates --link-tool PROGRAM`` starts ``--workers`` processes that train the byte GPT, in two parts:
+``python -m benchmarks.local_updates`` starts ``--workers`` processes that train the byte GPT, in two parts:
 
 1. *What is learnt.* Every arm trains from the same weights on the same data, each rank on its own share, and measures the
    validation loss as it goes. The learning rate of the inner optimizer is one for all; arms with an outer optimizer take
@@ -8,8 +8,8 @@
 2. *How long a step takes.* The same arms take a few rounds without a limit and behind each link of ``--links`` (Mbit/s,
    ``--ms`` one way). Rounds are timed as a whole, after one that is not counted.
 
-``none`` does not communicate: the speed that all others are compared with. ``PROGRAM`` takes ``-n N --mbit R --ms L --
-COMMAND`` and starts each rank behind a link of that speed. Every arm is timed in processes of its own; one whose processes
+``none`` does not communicate: the speed that all others are compared with. Links are those of ``dopt slow``.
+Every arm is timed in processes of its own; one whose processes
 fail is left out of the table and said. ``--plot FILE`` draws loss against time.
 """
 
@@ -33,6 +33,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 import lightning_dopt as dopt
 from benchmarks import torchft_diloco, two_parts
 from benchmarks.end_to_end import FP16DDP, CountingTimer, Losses, steps_to
+from benchmarks.ranks import interface
 from lightning_dopt import plans
 from lightning_dopt.compress import E3M0
 from recipes.llm import ByteGPT, TextFolder
@@ -98,7 +99,7 @@ def fit(arm: str, args: argparse.Namespace, outer_lr: float, seed: int, steps: i
     """One training under Lightning."""
     L.seed_everything(seed, verbose=False)
     world, local = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
-    timer, losses, s = CountingTimer(os.environ.get("SLOWNET_IF")), Losses(), arms(args)[arm](outer_lr)
+    timer, losses, s = CountingTimer(interface()), Losses(), arms(args)[arm](outer_lr)
     validation = {"val_check_interval": steps // POINTS, "check_val_every_n_epoch": None} if measure else {}
     trainer = L.Trainer(
         accelerator="cpu", devices=local, num_nodes=world // local, strategy=s, max_steps=steps, logger=False,

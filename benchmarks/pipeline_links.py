@@ -1,6 +1,6 @@
 """Pipelines behind slow links: samples per second, bytes and loss against time, with and without a link that compresses.
 
-``python -m benchmarks.pipeline_links --link-tool PROGRAM`` trains the byte GPT in ``--stages`` stages, one per process, and
+``python -m benchmarks.pipeline_links`` trains the byte GPT in ``--stages`` stages, one per process, and
 sends activations and their gradients in these ways:
 
 * ``none``: as they are;
@@ -42,6 +42,7 @@ from torch.utils.data import DataLoader, Dataset
 import lightning_dopt as dopt
 from benchmarks import two_parts
 from benchmarks.end_to_end import CountingTimer, Losses
+from benchmarks.ranks import interface
 from lightning_dopt.compress import BlockTopK, Int4
 from lightning_dopt.local_learning import AugLocal
 from lightning_dopt.pipeline import AQSGD, Clapping, Direct, Link
@@ -109,7 +110,7 @@ def fit(arm: str, args: argparse.Namespace, seed: int, measure: bool) -> dict[st
     """One training under Lightning; steps of lazy sampling are steps, too."""
     L.seed_everything(seed, verbose=False)
     world, local = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
-    timer, losses, way = CountingTimer(os.environ.get("SLOWNET_IF")), Losses(), link(arm, args)
+    timer, losses, way = CountingTimer(interface()), Losses(), link(arm, args)
     heads = max(1, args.width // 36)
     model = NumberedGPT(
         args.layers, heads, args.width, args.context, lr=args.lr, warmup_steps=args.steps // 10,

@@ -1,6 +1,6 @@
 """Does the planner choose the fastest method? Time to a loss of its choices and of six fixed methods, on two ranks.
 
-``python -m benchmarks.planned --link-tool PROGRAM --data FOLDER`` trains a byte GPT and a ConvNeXt on CIFAR-10 in three parts:
+``python -m benchmarks.planned --data FOLDER`` trains a byte GPT and a ConvNeXt on CIFAR-10 in three parts:
 
 1. ``--part choices`` lets ``strategy="planned"`` measure and choose behind each link of ``--links``.
 2. ``--part times`` measures the seconds per step of all methods there. Run both on a quiet machine. Of several runs with
@@ -34,7 +34,7 @@ import torch
 
 import lightning_dopt as dopt
 from benchmarks.end_to_end import Losses, steps_to
-from benchmarks.ranks import run_ranks
+from benchmarks.ranks import add_link_tool, run_ranks
 from benchmarks.step_time import Timer
 from lightning_dopt import Plan, plans
 from recipes.llm import ByteGPT, TextFolder
@@ -196,15 +196,13 @@ def main() -> None:
     p.add_argument("--part", choices=("all", "choices", "times", "losses", "table"), default="all")
     p.add_argument("--data", default="data", help="folder with CIFAR-10, for pictures")
     p.add_argument("--links", nargs="+", type=float, default=[1000.0, 100.0, 20.0], help="Mbit/s")
-    p.add_argument("--link-tool", default="")
+    add_link_tool(p)
     p.add_argument("--json", default="", metavar="FILE")
     p.add_argument("--methods", nargs="+", help=argparse.SUPPRESS)  # on each rank
     args = p.parse_args()
     if args.methods:
         worker(args)
         return
-    if args.part in ("all", "choices", "times") and not args.link_tool:
-        p.error(f"--part {args.part} needs --link-tool")
     kept = Path(args.json) if args.json else None
     results: dict[str, Any] = json.loads(kept.read_text()) if kept and kept.exists() else {}
     for name in args.tasks:

@@ -1,9 +1,8 @@
 """Step time and bytes beside Lightning's DDP, in one process set-up.
 
 ``python -m benchmarks.step_time`` starts two processes that train the same byte-level GPT with each strategy in turn,
-several rounds each, and prints medians, ratios to DDP of the same round and bytes. With ``--link-tool PROGRAM`` (one that
-takes ``-n N --mbit R -- COMMAND`` and starts each rank behind a link of that speed) the same runs once more behind each
-speed of ``--links``, and DiLoCo is compared with its own speed without a limit.
+several rounds each, and prints medians, ratios to DDP of the same round and bytes. The same runs once more behind each
+speed of ``--links``, with ``dopt slow``, and DiLoCo is compared with its own speed without a limit.
 
 Arms: ``ddp`` (Lightning's DDPStrategy), ``every_step`` (the complete graph after every step: parameters averaged),
 ``gradients`` (the mean gradient, exchanged after backward), ``diloco`` (int8, one exchange per ``--sync-every`` steps).
@@ -29,6 +28,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
+from benchmarks.ranks import add_link_tool, behind_links, links_work
 from recipes.llm.model import ByteGPT
 
 
@@ -123,7 +123,7 @@ def main() -> None:
     p.add_argument("--context", type=int, default=128)
     p.add_argument("--batch", type=int, default=8)
     p.add_argument("--json", default="")
-    p.add_argument("--link-tool", default="")
+    add_link_tool(p)
     p.add_argument("--links", nargs="*", type=float, default=[100.0, 20.0], help="Mbit/s")
     args = p.parse_args()
     if "RANK" in os.environ:
@@ -152,23 +152,11 @@ def compare(args: argparse.Namespace, folder: Path) -> None:
     module = [*rank[1:], f"--rounds={args.rounds}", f"--steps={args.steps}", f"--json={free}"]
     subprocess.run([*torchrun, *module], env=env, check=True)
     results = {"unlimited": json.loads(free.read_text())}
-    for mbit in args.links if args.link_tool else []:
+    for mbit in args.links if links_work(args.link_tool) else []:
         print(f"\n{mbit:g} Mbit/s", flush=True)
         out = folder / f"{mbit:g}.json"
         command = [*rank, "--rounds=1", f"--steps={args.warmup + 4}", f"--json={out}"]
-        tool = [
-            sys.executable,
-            args.link_tool,
-            "-n",
-            "2",
-            "--mbit",
-            f"{mbit:g}",
-            "--show",
-            "first",
-            "--timeout",
-            "900",
-            "--",
-        ]
+        tool = behind_links(2, mbit, link_tool=args.link_tool)
         subprocess.run([*tool, *command], env=env, check=True)
         results[f"{mbit:g}"] = json.loads(out.read_text())
         if "diloco" in args.arms:

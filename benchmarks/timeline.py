@@ -1,6 +1,6 @@
 """Where the time goes behind a slow link, drawn: steps, waiting and what the link carries, of rank 0, for several plans.
 
-``python -m benchmarks.timeline --link-tool PROGRAM --out FILE.png`` trains the byte GPT on ``--workers`` processes behind links of
+``python -m benchmarks.timeline --out FILE.png`` trains the byte GPT on ``--workers`` processes behind links of
 ``--mbit`` Mbit/s and draws a stretch of two rounds from the middle of a real run. Steps are Lightning's batches, waiting is
 what the ledger counts, and the link's load is the interface's counter, read every few milliseconds.
 """
@@ -26,7 +26,9 @@ import torch
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
+from benchmarks.ranks import add_link_tool, behind_links, interface
 from lightning_dopt import plans
+from lightning_dopt_command.slow import interface_bytes
 from recipes.llm.model import ByteGPT
 
 PAUSE = 0.004
@@ -74,9 +76,7 @@ class Recorder(L.Callback):
 
     def _read(self) -> None:
         while self._running:
-            text = Path("/proc/net/dev").read_text()
-            line = next(x for x in text.splitlines() if x.strip().startswith(self.interface))
-            self.sent.append((time.perf_counter(), int(line.split(":")[1].split()[8])))
+            self.sent.append((time.perf_counter(), interface_bytes(self.interface)[0]))
             time.sleep(PAUSE)
 
 
@@ -92,7 +92,7 @@ def worker(args: argparse.Namespace) -> None:
         model = ByteGPT(n_layer=4, n_head=4, n_embd=144, context=64)
         steps = 5 * args.sync_every
         data: Any = torch.randint(0, 256, (8 * (steps + 2) * args.workers, 65), dtype=torch.uint8)
-        recorder = Recorder(os.environ.get("SLOWNET_IF", "lo"))
+        recorder = Recorder(interface() or "lo")
         trainer = L.Trainer(
             accelerator="cpu", devices=1, num_nodes=args.workers, strategy=dopt.ReplicaStrategy(plan=plan), max_steps=steps,
             logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
@@ -141,7 +141,7 @@ def draw(found: dict[str, Any], args: argparse.Namespace, path: str) -> None:
 
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    p.add_argument("--link-tool", required=True)
+    add_link_tool(p)
     p.add_argument("--workers", type=int, default=4)
     p.add_argument("--mbit", type=float, default=20.0)
     p.add_argument("--sync-every", type=int, default=8)
@@ -154,18 +154,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder:
         out = args.json or str(Path(folder, "trace.json"))
-        tool = [
-            args.link_tool,
-            "-n",
-            str(args.workers),
-            "--mbit",
-            f"{args.mbit:g}",
-            "--show",
-            "first",
-            "--timeout",
-            "600",
-            "--",
-        ]
+        tool = behind_links(args.workers, args.mbit, link_tool=args.link_tool)
         module = [
             "-m",
             "benchmarks.timeline",
@@ -174,9 +163,9 @@ def main() -> None:
             f"--workers={args.workers}",
             f"--mbit={args.mbit}",
         ]
-        module += [f"--sync-every={args.sync_every}", f"--link-tool={args.link_tool}"]
+        module += [f"--sync-every={args.sync_every}"]
         env = dict(os.environ, OMP_NUM_THREADS="1")
-        subprocess.run([sys.executable, *tool, sys.executable, *module], env=env, check=True)
+        subprocess.run([*tool, sys.executable, *module], env=env, check=True)
         draw(json.loads(Path(out).read_text()), args, args.out)
     print(args.out)
 

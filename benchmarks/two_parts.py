@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.ranks import run_ranks
+from benchmarks.ranks import add_link_tool, links_work, run_ranks
 from recipes.plots import color_of, log_scale
 
 Results = dict[str, Any]
@@ -20,7 +20,7 @@ Curve = Callable[[str, Results, Results], Sequence[float] | None]
 def add_options(parser: argparse.ArgumentParser) -> None:
     """The options that such benchmarks have in common."""
     parser.add_argument("--data", default=None, help="folder of texts (default: the standard library)")
-    parser.add_argument("--link-tool", default="")
+    add_link_tool(parser)
     parser.add_argument("--links", nargs="*", type=float, default=[100.0, 20.0], help="Mbit/s")
     parser.add_argument("--ms", type=float, default=0.0, help="latency of the links, one way")
     parser.add_argument("--only", choices=("learn", "time"), help="one part")
@@ -64,7 +64,7 @@ def compare(
         for chosen in learning:
             learnt |= part("learn", chosen)
     times: dict[str, Results] = {}
-    for mbit in [] if args.only == "learn" else [0.0, *(args.links if args.link_tool else [])]:
+    for mbit in [] if args.only == "learn" else [0.0, *(args.links if links_work(args.link_tool) else [])]:
         title = f"{mbit:g} Mbit/s" if mbit else "no limit"
         print(title, flush=True)
         times[title] = {}
