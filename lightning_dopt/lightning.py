@@ -52,6 +52,8 @@ LightningModule = pytorch.LightningModule
 Trainer = pytorch.Trainer
 Accelerator = pytorch.accelerators.Accelerator
 ModelCheckpoint = pytorch.callbacks.ModelCheckpoint
+OnExceptionCheckpoint = pytorch.callbacks.OnExceptionCheckpoint
+CheckpointConnector = pytorch.trainer.connectors.checkpoint_connector._CheckpointConnector
 AsyncCheckpointIO = pytorch.plugins.AsyncCheckpointIO
 CheckpointIO = pytorch.plugins.CheckpointIO
 TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
@@ -76,6 +78,7 @@ __all__ = [
     "Accelerator",
     "AsyncCheckpointIO",
     "Callback",
+    "CheckpointConnector",
     "CheckpointIO",
     "ClusterEnvironment",
     "CombinedLoader",
@@ -86,6 +89,7 @@ __all__ = [
     "MisconfigurationException",
     "ModelCheckpoint",
     "ModelParallelStrategy",
+    "OnExceptionCheckpoint",
     "ParallelStrategy",
     "Precision",
     "SIGTERMException",

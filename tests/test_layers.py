@@ -18,7 +18,7 @@ lowrank asynchronous pipeline local_learning sharded bilevel elastic federated z
 lightning
 strategies/_private strategies/options strategies/resume strategies/heads strategies/processes strategies/replica
 strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
-strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/bilevel_module
+strategies/sharded_checkpoints strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/bilevel_module
 strategies/bilevel strategies/__init__
 data callbacks report export recipes cli _earlier/removed __init__
 """

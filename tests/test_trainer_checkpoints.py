@@ -157,6 +157,7 @@ def test_replicas_follow_their_main_file(tmp_path: Path) -> None:
         with warnings.catch_warnings():
             warnings.simplefilter("error", UserWarning)
             warnings.filterwarnings("ignore", module=r"lightning\.pytorch|torch")
+            warnings.filterwarnings("ignore", ".*too few for outer momentum")
             fitter.fit(Regressor(optimizer=adam), regression(), ckpt_path=tmp_path / "same/last.ckpt")
         assert fitter.strategy.engine.runners[0].rounds == 1
         return fitter.global_step
@@ -180,13 +181,6 @@ class Fragile(TorchCheckpointIO):
         super().save_checkpoint(checkpoint, path, storage_options)
 
 
-class FragileStrategy(ReplicaStrategy):
-    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        super().save_checkpoint(checkpoint, filepath, storage_options)
-        if checkpoint["global_step"] == self.checkpoint_io.step:
-            raise Killed  # on the rank that does not write the main file
-
-
 def test_a_kill_while_saving_leaves_the_previous_checkpoint_whole(tmp_path: Path) -> None:
     path = tmp_path / "x.ckpt"
 
@@ -194,9 +188,9 @@ def test_a_kill_while_saving_leaves_the_previous_checkpoint_whole(tmp_path: Path
         full, end, _ = run(PLAN)
         torch.manual_seed(3)
         saver = ModelCheckpoint(tmp_path, "x", every_n_train_steps=2, enable_version_counter=False)
-        strategy = FragileStrategy(plan=PLAN, checkpoint_io=Fragile(6))
+        strategy = ReplicaStrategy(plan=PLAN, checkpoint_io=Fragile(6))
         fitter = trainer(strategy, max_steps=8, max_epochs=-1, gradient_clip_val=0.5, callbacks=[saver])
-        with pytest.raises(Killed):
+        with pytest.raises(OSError, match="x.ckpt on node 0") if rank else pytest.raises(Killed):
             fitter.fit(Regressor(noisy_net, adam, decay=0.9), regression(shuffle=True), regression(8, seed=5))
         torch.distributed.barrier()
         assert len(folders(path)) == 2  # those of step 4, which the main file names, and those of step 6

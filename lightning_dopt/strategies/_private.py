@@ -6,6 +6,7 @@ Private names of Lightning's loops are in ``_private_loops``.
 
 from __future__ import annotations
 
+import functools
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.lightning import LightningModule
+from lightning_dopt.lightning import CheckpointConnector, LightningModule, ModelCheckpoint, TrainerFn, TrainerStatus
 
 
 def replace_sigterm(
@@ -131,6 +132,57 @@ def dump_checkpoint(trainer: Any) -> dict[str, Any]:
 def resume_from(trainer: Any, checkpoint: dict[str, Any]) -> None:
     """Resume ``fit`` from a checkpoint in memory; Lightning takes paths only. Call it before the state is restored."""
     trainer._checkpoint_connector._loaded_checkpoint = checkpoint
+
+
+def let_choose_checkpoints(kind: type) -> None:
+    """Let strategies of a class take part in the choice of the checkpoint that a Trainer loads; others are not affected.
+
+    Lightning resolves ``ckpt_path="last"`` on each rank by itself, before any hook of a strategy runs, and skips loading on a
+    rank that finds nothing. So the connector's class is changed: no instance is in reach that early.
+    """
+    select, start = CheckpointConnector._select_ckpt_path, CheckpointConnector.resume_start
+
+    @functools.wraps(select)
+    def select_path(connector: Any, state_fn: Any, ckpt_path: Any, *args: Any, **kwargs: Any) -> Any:
+        strategy: Any = connector.trainer.strategy
+        if isinstance(connector.trainer.strategy, kind):
+            ckpt_path = strategy.choose_checkpoint(connector.trainer, ckpt_path)
+        return select(connector, state_fn, ckpt_path, *args, **kwargs)
+
+    @functools.wraps(start)
+    def resume_start(connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+        strategy: Any = connector.trainer.strategy
+        if isinstance(connector.trainer.strategy, kind):
+            checkpoint_path = strategy.agree_on_checkpoint(connector.trainer, checkpoint_path)
+        start(connector, checkpoint_path, *args, **kwargs)
+
+    CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]
+    CheckpointConnector.resume_start = resume_start  # type: ignore[method-assign,assignment]
+
+
+def save_last(trainer: Any) -> None:
+    """Let every ``ModelCheckpoint(save_last=True)`` write its last checkpoint, unless it has saved this step. Collective."""
+    for saver in trainer.callbacks:
+        due = isinstance(saver, ModelCheckpoint) and saver.save_last is True and not trainer.fast_dev_run
+        if due and trainer.global_step and saver._last_global_step_saved != trainer.global_step:
+            saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+
+
+def is_training(module: Any) -> bool:
+    """Whether a module is in the loop of ``fit``; the property ``trainer`` raises if it has never been."""
+    trainer = getattr(module, "_trainer", None)
+    running = trainer is not None and trainer.state.status == TrainerStatus.RUNNING
+    return bool(running and trainer is not None and trainer.state.fn == TrainerFn.FITTING)
+
+
+@contextmanager
+def own_paths(strategy: Any) -> Iterator[None]:
+    """Within the block, a ``ModelParallelStrategy`` uses each rank's path, and does not broadcast that of rank 0."""
+    strategy.broadcast = lambda path, src=0: path
+    try:
+        yield
+    finally:
+        del strategy.broadcast
 
 
 def with_weights(checkpoint: dict[str, Any], weights: dict[str, Any]) -> dict[str, Any]:

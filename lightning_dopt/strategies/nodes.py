@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.lightning import LightningModule, rank_zero_warn
+from lightning_dopt.lightning import LightningModule
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded._private import shard_modules
 from lightning_dopt.sharded.engine import ShardEngine, check_shards
@@ -22,7 +22,6 @@ from lightning_dopt.strategies.replica import start
 from lightning_dopt.strategies.replica.checkpoints import copied
 from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
 from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
-from lightning_dopt.strategies.resume import replica_files, whole_files
 
 State = dict[str, Any]
 
@@ -42,7 +41,6 @@ class NodeReplicas:
         self.node_size = 0
         self.world: ProcessGroupWorld | None = None
         self.engine: ShardEngine | None = None
-        self._saves = replica_files.Saves()
         self._restored: State | None = None
         self._final: State | None = None
 
@@ -192,43 +190,14 @@ class NodeReplicas:
             state["optimizers"] = [_shards_of(optimizer) for optimizer in self._index.optimizers]
         return state
 
-    def save(self, path: Any, step: int, broadcast: Callable[[Any], Any]) -> State | None:
-        """Write a file for each rank. Collective.
-
-        Args:
-            path: Of the checkpoint.
-            step: Optimizer steps so far.
-            broadcast: Returns the value of rank 0.
-
-        Returns:
-            An entry for the checkpoint that names the files; ``None`` outside training.
-        """
+    def rank_state(self) -> State | None:
+        """The entries of this rank's file; ``None`` outside training. Collective."""
         if self.engine is None and self._final is None:
             return None
-        own = self._final if self._final is not None else self._own_state()
-        tag, size = str(broadcast(self._saves.new(step))), dist.get_world_size()
-        whole_files.WholeFiles().save_checkpoint(own, replica_files.file(path, tag, dist.get_rank(), size))
-        return {"tag": tag, "ranks": size, "node_size": self.node_size}
+        return self._final if self._final is not None else self._own_state()
 
-    def saved(self, path: Any, entry: State) -> None:
-        """Remove the files of the save before, once the checkpoint is complete. For rank 0."""
-        self._saves.keep_latest(path, entry["tag"], whole_files.WholeFiles())
-
-    def load(self, path: Any, entry: State | None, optimizers: list[Optimizer], module: LightningModule) -> None:
-        """Read this rank's file after the checkpoint itself has been loaded."""
-        size = dist.get_world_size()
-        if entry is None or (entry["ranks"], entry["node_size"]) != (size, self.node_size):
-            rank_zero_warn(f"{path} was written without these nodes: all start with its weights, and without momentum")
-            return
-        if absent := replica_files.missing(path, entry["tag"], size):
-            ranks = ", ".join(map(str, absent))
-            rank_zero_warn(
-                f"{path}: files of rank(s) {ranks} are missing; all start with its weights, and without momentum"
-            )
-            return
-        file = replica_files.file(path, entry["tag"], dist.get_rank(), size)
-        own = whole_files.WholeFiles().load_checkpoint(file)
-        self._saves.continues(path, entry["tag"])
+    def restore(self, own: State, optimizers: list[Optimizer], module: LightningModule) -> None:
+        """Restore the entries of this rank's file, after the checkpoint itself has been loaded."""
         with torch.no_grad():
             for name, parameter in module.named_parameters():
                 if name in own.get("weights", ()):

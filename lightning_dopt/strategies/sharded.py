@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -19,7 +18,7 @@ from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
-from lightning_dopt.lightning import ModelParallelStrategy, TrainerFn, rank_zero_warn
+from lightning_dopt.lightning import ModelParallelStrategy, TrainerFn
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import Counter, ShardCodecs
@@ -27,23 +26,21 @@ from lightning_dopt.sharded._private import shard_modules
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.nodes import NodeReplicas
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.processes.watched import WatchedRanks
 from lightning_dopt.strategies.replica import start
 from lightning_dopt.strategies.replica.meter import log_ledger
-from lightning_dopt.strategies.resume import replica_files
-from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles, exchange, latest, remove
+from lightning_dopt.strategies.resume.rank_files import RankFiles
+from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
+from lightning_dopt.strategies.sharded_checkpoints import HasShards, ShardedCheckpoints
 from lightning_dopt.strategies.wrapping import SHARDED_HERE, AfterForward, shard
 
-_KEY = "lightning_dopt.sharded"
 
-
-class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
+class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrategy):
     """FSDP2 with compressed all-gathers and reduce-scatters: QSDP, ZeRO++. See :class:`ShardCodecs`.
 
     Parameters, gradients and optimizer states are sharded over all ranks. A module that calls ``fully_shard`` in its
     ``configure_model`` is not changed; any other module is sharded by the strategy. The optimizer updates exact shards; forward
     and backward, also in validation, use the decoded weights. Checkpoints are those of ``ModelParallelStrategy``, with exact
-    weights.
+    weights, and a small file for each rank with which a run resumes bit for bit.
 
     Args:
         weights: Compresses weights in all-gathers; ``None`` sends them unchanged.
@@ -111,6 +108,7 @@ class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
         self.steps = 0
         self._counter: Counter | None = None
         self._nodes = NodeReplicas(plan) if plan is not None else None
+        self._checkpoints: ShardedCheckpoints = ShardedCheckpoints(self)
 
     # ------------------------------------------------------------------ start
 
@@ -217,11 +215,13 @@ class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
     # ------------------------------------------------------------------ the step
 
     def on_train_start(self) -> None:
-        """Start the plan between nodes, from the weights that were created or loaded."""
+        """Start the plan between nodes, from the weights that were created or loaded, and restore random states."""
         super().on_train_start()
+        assert self.lightning_module is not None
         if self._nodes is not None:
-            assert self.lightning_module is not None
             self._nodes.begin(self.lightning_module.trainer)
+        self._checkpoints.trained = True
+        self._checkpoints.resume.on_train_start(self.lightning_module.trainer)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run syncs between nodes that come before the forward pass, then the module's training step."""
@@ -258,6 +258,8 @@ class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
     def on_train_end(self) -> None:
         """Leave the mean of all nodes in the module."""
         super().on_train_end()
+        assert self.lightning_module is not None
+        self._checkpoints.resume.on_train_end(self.lightning_module.trainer)
         if self._nodes is not None:
             self._nodes.end()
 
@@ -265,6 +267,7 @@ class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
         """Release what belongs to this fit."""
         if self._nodes is not None and not self.interrupted:
             self._nodes.close()
+        self._checkpoints.resume.teardown()
         super().teardown()
 
     # ------------------------------------------------------------------ checkpoints
@@ -285,47 +288,11 @@ class ShardedStrategy(WatchedRanks, WritesWholeFiles, ModelParallelStrategy):
         """See ``ModelParallelStrategy``; nothing in a failed run."""
         return super().optimizer_state(optimizer) if not self.interrupted else {}
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """See ``ModelParallelStrategy``; also saves the number of steps, which seeds rounding, and the bytes of rank 0.
-
-        It is written under a temporary name, and renamed when all ranks have finished.
-        """
-        if self.interrupted:
-            rank_zero_warn(
-                f"{filepath} is not written: the run has failed, and shards of other ranks cannot be collected"
-            )
-            return
-        checkpoint[_KEY] = {"steps": self.steps, "ledger": self.ledger.state_dict()}
-        path = self.broadcast(filepath)
-        files = None if self._nodes is None else self._nodes.save(path, self.steps, self.broadcast)
-        checkpoint[_KEY]["nodes"] = files
-        part = f"{os.path.realpath(path)}.part"
-        if self.is_global_zero:
-            remove(part)
-        self.barrier("room for a checkpoint")
-        super().save_checkpoint(checkpoint, part, storage_options)
-        self.barrier("checkpoint written")
-        if self.is_global_zero:
-            exchange(part, path)
-            if self._nodes is not None and files is not None:
-                self._nodes.saved(path, files)
-        self.barrier("checkpoint in place")
-
-    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """See ``ModelParallelStrategy``; also restores the number of steps and bytes, if the checkpoint has them."""
-        checkpoint = super().load_checkpoint(latest(checkpoint_path), *args, **kwargs)
-        saved = checkpoint.get(_KEY)
-        if saved is not None:
-            assert self._counter is not None
-            self.steps = self._counter.step = int(saved["steps"])
-            self.ledger.load_state_dict(saved["ledger"])
-        module = self.lightning_module
-        if self._nodes is not None and module is not None and module.trainer.state.fn == TrainerFn.FITTING:
-            self._nodes.load(checkpoint_path, (saved or {}).get("nodes"), self.optimizers, module)
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:  # type: ignore[override]
+        """See ``ModelParallelStrategy``; also restores the number of steps and bytes, and this rank's own state."""
+        self._checkpoints.weights_only = weights_only
+        options = {} if weights_only is None else {"weights_only": weights_only}  # Lightning 2.6 has added it
+        checkpoint = super().load_checkpoint(checkpoint_path, **options)
+        if self._counter is not None:
+            self._counter.step = self.steps
         return checkpoint
-
-    def remove_checkpoint(self, filepath: Any) -> None:
-        """Remove a checkpoint, with the files of all ranks."""
-        super().remove_checkpoint(filepath)
-        if self.is_global_zero:
-            replica_files.remove(filepath)

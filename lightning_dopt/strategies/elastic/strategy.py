@@ -31,7 +31,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
 from lightning_dopt.strategies.replica import ReplicaStrategy, start
 from lightning_dopt.strategies.replica.checkpoints import copied
-from lightning_dopt.strategies.resume import replica_files
+from lightning_dopt.strategies.resume import replica_files, whole_files
 from lightning_dopt.strategies.resume.rng import rng_state
 
 WORKER, WORKERS, LIGHTHOUSE, HOST = "DOPT_WORKER", "DOPT_WORKERS", "TORCHFT_LIGHTHOUSE", "DOPT_HOST"
@@ -84,6 +84,7 @@ class ElasticStrategy(ReplicaStrategy):
     """
 
     consensus_class = AnchorModel
+    _saves_when_stopped = False  # the others continue without this worker
 
     def __init__(
         self,
@@ -331,7 +332,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """See :class:`ReplicaStrategy`; one worker removes."""
-        if self.writes and os.path.exists(filepath):
+        if self.writes and whole_files.exists(filepath):
             super().remove_checkpoint(filepath)
 
     def teardown(self) -> None:

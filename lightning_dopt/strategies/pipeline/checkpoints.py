@@ -14,7 +14,7 @@ from lightning_dopt.strategies.heads import give_optimizer_state, take_optimizer
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.stages import is_placeholder
 from lightning_dopt.strategies.replica.checkpoints import copied
-from lightning_dopt.strategies.resume import ExactResume, replica_files, whole_files
+from lightning_dopt.strategies.resume import ExactResume, whole_files
 from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]
@@ -36,7 +36,6 @@ class PipelineCheckpoints:
     def __init__(self, strategy: PipelineRanks) -> None:
         self.strategy = strategy
         self.resume = ExactResume()
-        self.saves = replica_files.Saves()
         self._restored: State | None = None
         self._final: State | None = None
         self._heads_moments: State = {}
@@ -91,20 +90,15 @@ class PipelineCheckpoints:
                 f"{path} is not written: the run has failed, and weights of other stages cannot be collected"
             )
             return
-        whole_files.finish(s.checkpoint_io)
-        path, tag = s.broadcast((path, self.saves.new(int(checkpoint["global_step"]))))
         heads = {"weights": s.heads.saved(_is_here), "optimizer": take_optimizer_state(checkpoint, s.heads)}
-        if s.pipeline is not None and "optimizer_states" in checkpoint:
-            file = replica_files.file(path, tag, s.global_rank, s.world_size)
-            whole_files.direct(s.checkpoint_io).save_checkpoint(
-                self._own_state(checkpoint) | {"heads": heads}, file, storage_options=storage_options
-            )
-            s.barrier("ranks saved")
-            checkpoint = ordinary(checkpoint)
-            checkpoint[KEY] = {"ranks": tag, "layout": s.layout, "pipeline": s.signature}
-        write(checkpoint, path)
-        if s.is_global_zero and KEY in checkpoint:
-            self.saves.keep_latest(path, tag, s.checkpoint_io)
+        if s.pipeline is None or "optimizer_states" not in checkpoint:
+            whole_files.finish(s.checkpoint_io)
+            write(checkpoint, path)
+            return
+        own = self._own_state(checkpoint) | {"heads": heads}
+        save = s.store.write(path, int(checkpoint["global_step"]), own, storage_options)
+        main = ordinary(checkpoint) | {KEY: {"ranks": save.tag, "layout": s.layout, "pipeline": s.signature}}
+        s.store.commit(save, lambda: write(main, save.path))
 
     def _own_state(self, checkpoint: State) -> State:
         s = self.strategy
@@ -137,26 +131,20 @@ class PipelineCheckpoints:
             path: Of the main file.
             read: Reads a file.
         """
-        main = read(path)
-        pointer = main.pop(KEY, None)
         s = self.strategy
+        found = s.store.find(path, read, KEY, "ranks")
+        main = s.store.whole(found)
+        pointer = main.pop(KEY, None)
         fitting = s.lightning_module is not None and s.lightning_module.trainer.state.fn == TrainerFn.FITTING
         if not fitting or pointer is None:
             return main
         if pointer["layout"] != s.layout:
             self._warn(path, f"was written by {pointer['layout']}, this run has {s.layout}")
             return main
-        file = replica_files.file(path, str(pointer["ranks"]), s.global_rank, s.world_size)
-        mine: State | None
-        try:
-            mine = read(file)
-        except FileNotFoundError:
-            mine = None
-        if not s.reduce_boolean_decision(mine is not None, all=True):
-            self._warn(path, "lacks the files of some ranks")
+        mine, absent = s.store.read_own(found, str(pointer["ranks"]))
+        if mine is None:
+            self._warn(path, f"lacks the files of rank(s) {', '.join(map(str, absent))}")
             return main
-        assert mine is not None
-        self.saves.continues(path, str(pointer["ranks"]))
         self._restored = {**mine, "written_by": pointer["pipeline"], "path": path}
         main["loops"] = mine["loops"]
         if mine["replica"] is not None:

@@ -154,6 +154,13 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
         with self._answers("broadcast"):
             return plain.broadcast(obj, src) if dist.is_initialized() else obj
 
+    def gather(self, value: T) -> dict[int, T]:
+        """Return plain data of all ranks that have not failed, by rank. Collective."""
+        if self._survivors is not None:
+            return self._survivors.collect(value)
+        with self._answers("agreement on a checkpoint"):
+            return super().gather(value)
+
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
         if self._survivors is not None:

@@ -15,6 +15,8 @@ from lightning_dopt.strategies import _private
 
 PATIENCE = 10.0
 """Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
+LATE_BATCHES = 12
+"""Batches that a rank still trains after the signal, however long they take, where ranks need two syncs to agree."""
 INTERRUPT_PATIENCE = 5.0
 """Seconds from Ctrl-C until a rank stops on its own."""
 STOP_EARLY = 2.0
@@ -34,7 +36,8 @@ class StopSignal:
     --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
 
     If the next sync takes longer than :data:`STOP_EARLY` or :data:`REQUEUE_PATIENCE`, ranks do this between two local steps.
-    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM.
+    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM, but only after it has tried to agree:
+    a long step or validation must not cost the checkpoint.
 
     With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
     step, and its result is used before the next.
@@ -64,6 +67,7 @@ class StopSignal:
         """Whether this rank saves for a requeue now."""
         self._pending: Callable[[], bool] | None = None
         self._timer: threading.Timer | None = None
+        self._tries = 0
         self._warned: float | None = None
         self._saved = -ONCE
         self._signaled: float | None = None
@@ -99,7 +103,7 @@ class StopSignal:
     @property
     def noted(self) -> bool:
         """Whether this rank has got a signal that it has not yet exchanged with the others."""
-        return self._timer is not None or self.requeues
+        return self._signaled is not None or self.requeues
 
     def requeue(self) -> None:
         """Save, and let SLURM start the job again. Collective."""
@@ -126,12 +130,9 @@ class StopSignal:
             self._timer.start()
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        if self._timer is not None:
+        if self._signaled is not None:
             return
         self._signaled = time.monotonic()
-        self._timer = threading.Timer(PATIENCE, _private.received_sigterm, (self.trainer,))
-        self._timer.daemon = True
-        self._timer.start()
         if self.trainer.world_size == 1:
             _private.received_sigterm(self.trainer)
         launcher = self.trainer.strategy.launcher
@@ -151,16 +152,23 @@ class StopSignal:
         self.agreed = stop
         if stop and self._interrupted:
             raise KeyboardInterrupt
-        if stop:
+        if stop or self._gives_up():
             _private.received_sigterm(self.trainer)
             raise SIGTERMException
+
+    def _gives_up(self) -> bool:
+        """Whether this rank stops alone, after another try to agree on SIGTERM."""
+        if self._signaled is None or self._interrupted:
+            return False
+        self._tries += 1
+        return time.monotonic() - self._signaled > PATIENCE and (not self.late or self._tries > LATE_BATCHES)
 
     def _exchanged(self) -> bool:
         if self._pending is not None:
             stop, self._pending = self._pending(), None
             if stop:
                 return True
-        pending = self.exchange(self._timer is not None)
+        pending = self.exchange(self._signaled is not None)
         if not self.late:
             return pending()
         self._pending = pending

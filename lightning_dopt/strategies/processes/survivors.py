@@ -26,7 +26,7 @@ class Survivors:
 
     def barrier(self) -> None:
         """Wait for all surviving ranks."""
-        self._collect(None)
+        self.collect(None)
 
     def broadcast(self, obj: Any, src: int) -> Any:
         """Send an object of rank ``src`` to all surviving ranks.
@@ -34,14 +34,14 @@ class Survivors:
         Raises:
             SyncError: that rank is lost.
         """
-        got = self._collect(obj if self.world.rank == src else None)
+        got = self.collect(obj if self.world.rank == src else None)
         if src not in got:
             raise SyncError(f"rank {self.world.rank}, step {self.world.step}: broadcast from rank {src}, which is lost")
         return got[src]
 
     def any_or_all(self, decision: bool, every: bool) -> bool:
         """Whether ``decision`` is true on all surviving ranks, or with ``every=False`` on any."""
-        votes = self._collect(bool(decision)).values()
+        votes = self.collect(bool(decision)).values()
         return all(votes) if every else any(votes)
 
     def reduce(self, tensor: Tensor, operation: Any) -> Tensor:
@@ -62,7 +62,7 @@ class Survivors:
         rows: Tensor = self.world.all_gather(tensor.detach(), LABEL, overhead=True).wait()
         return rows
 
-    def _collect(self, obj: Any) -> dict[int, Any]:
+    def collect(self, obj: Any) -> dict[int, Any]:
         """The objects of all surviving ranks, by rank."""
         mine = plain.pack(obj)
         got: dict[int, Tensor] = {}
@@ -70,7 +70,7 @@ class Survivors:
         def answer() -> Tensor:
             return plain.pack(got)
 
-        pending = self.world.rank_zero_collective(
+        pending = self.world.rank_zerocollective(
             mine,
             lambda j, sent: got.__setitem__(j, sent.clone()),
             answer,

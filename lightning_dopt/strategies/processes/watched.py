@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Any
+from typing import Any, TypeVar
 
+import torch.distributed as dist
+
+from lightning_dopt.comm import plain
 from lightning_dopt.comm.contributors import default_store
-from lightning_dopt.lightning import ParallelStrategy, TrainerFn, TrainerStatus
+from lightning_dopt.lightning import TrainerFn, TrainerStatus
 from lightning_dopt.strategies.options import KnownOptions
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.processes.watch import Watch
+from lightning_dopt.strategies.resume.rank_files import HasStore
+
+T = TypeVar("T")
 
 
-class WatchedRanks(KnownOptions, ParallelStrategy):
+class WatchedRanks(KnownOptions, HasStore):
     """A strategy with a :class:`Watch` during ``fit``, and a :class:`StopSignal` once :meth:`setup` has made one."""
 
     _watch: Watch | None = None
@@ -34,6 +40,10 @@ class WatchedRanks(KnownOptions, ParallelStrategy):
     def _stopped_together(self) -> bool:
         """Whether all ranks have agreed to stop after the same step, so that they can still communicate."""
         return self._signal is not None and self._signal.agreed
+
+    def gather(self, value: T) -> dict[int, T]:
+        """Return plain data of all ranks, by rank. Collective."""
+        return dict(enumerate(plain.all_gather(value))) if dist.is_initialized() else {self.global_rank: value}
 
     def _start_watch(self, **options: Any) -> None:
         """Watch the other ranks, if this is a fit.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from itertools import chain
 from typing import Any
 
 from torch import Tensor
@@ -11,6 +12,7 @@ from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.resume import ExactResume, replica_files, whole_files
+from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]
@@ -29,7 +31,6 @@ class ReplicaCheckpoints:
     def __init__(self, strategy: Agreement) -> None:
         self.strategy = strategy
         self.resume = ExactResume()
-        self.saves = replica_files.Saves()
         self._restored: State | None = None
         self._restored_from = ""
         self._final: State | None = None
@@ -118,32 +119,22 @@ class ReplicaCheckpoints:
         """
         s = self.strategy
         self.hide()
-        whole_files.finish(s.checkpoint_io)
-        path = path if s.interrupted else s.broadcast(path)  # names may contain metrics that differ between ranks
-        tag = None
-        if (s.fitting or self._ended) and "optimizer_states" in checkpoint:
-            tag = self._save_replica(checkpoint, path, storage_options)
-            checkpoint = ordinary(checkpoint)
-            checkpoint[replica_files.KEY] = replica_files.pointer(
-                tag, s.world_size, repr(s.plan), schedules=s.engine.schedules() if s.engine is not None else None
-            )
-        write(checkpoint, path)
-        if s.is_global_zero and tag is not None and not s.interrupted:
-            self.saves.keep_latest(path, tag, s.checkpoint_io)
-
-    def _save_replica(self, checkpoint: State, path: Any, storage_options: Any) -> str:
-        s = self.strategy
-        tag = self.saves.new(int(checkpoint["global_step"]))
-        tag = tag if s.interrupted else s.broadcast(tag)
+        if not (s.fitting or self._ended) or "optimizer_states" not in checkpoint:
+            whole_files.finish(s.checkpoint_io)
+            write(checkpoint, path if s.interrupted else s.broadcast(path))
+            return
         own = dict(self._final if self._final is not None else self._own_state())
         mine = _private.with_weights(checkpoint, own.pop("state_dict"))
         if "optimizer_states" in own:
             mine["optimizer_states"] = own.pop("optimizer_states")
-        mine[replica_files.KEY] = own | {"save": tag}
-        file = replica_files.file(path, tag, s.global_rank, s.world_size)
-        whole_files.direct(s.checkpoint_io).save_checkpoint(mine, file, storage_options=storage_options)
-        s.barrier("replicas saved")
-        return tag
+        mine[replica_files.KEY] = own
+        save = s.store.write(path, int(checkpoint["global_step"]), mine, storage_options)
+        main = ordinary(checkpoint)
+        schedules = s.engine.schedules() if s.engine is not None else None
+        main[replica_files.KEY] = replica_files.pointer(
+            save.tag, s.world_size, repr(s.plan), schedules=schedules, complete=save.complete
+        )
+        s.store.commit(save, lambda: write(main, save.path))
 
     def own_checkpoint(self) -> State:
         """A complete checkpoint of this replica in main memory. Not collective."""
@@ -192,15 +183,15 @@ class ReplicaCheckpoints:
         Raises:
             ValueError: a file cannot be read, in one line.
         """
-        main = _readable(path, read)
-        pointer = main.pop(replica_files.KEY, None)
         s = self.strategy
+        main = s.store.find(path, read, replica_files.KEY, "replicas")
+        pointer = main.entry
         if s.lightning_module is None or s.lightning_module.trainer.state.fn != TrainerFn.FITTING:
             self._final = self._consensus = None
             self._ended = False  # the module will no longer hold what training ended with
-            return main if pointer is None or "means" not in pointer else self._mean(path, pointer, read)
+            return self._mean(main)
         if pointer is None:
-            return main
+            return self._mean(main)
         with replica_files.same_format(path, pointer):
             tag, size = str(pointer["replicas"]), int(pointer["world_size"])
         if size != s.world_size:
@@ -209,37 +200,36 @@ class ReplicaCheckpoints:
                 "0's optimizer state; schedules continue; anchors, memories, corrections, random states and data position are reset"
             )
             self._schedules = pointer.get("schedules")
-            return main if "means" not in pointer else self._mean(path, pointer, read)
-        absent = replica_files.missing(path, tag, size)
-        if absent:
+            return self._mean(main)
+        mine, absent = s.store.read_own(main, tag, pointer.get("complete", True))
+        if mine is None:
+            mean = self._mean(main)
             rank_zero_warn(
                 f"{path}: replicas of rank(s) {', '.join(map(str, absent))} are missing (saved by a failing run?); all "
                 "start from the consensus model with rank 0's optimizer state, the plan's state starts again"
             )
-            return main
-        file = replica_files.file(path, tag, s.global_rank, size)
-        mine = _readable(file, read)
-        with replica_files.same_format(file, pointer):
+            return mean
+        self._restored_from = replica_files.file(path, tag, s.global_rank, size)
+        with replica_files.same_format(self._restored_from, pointer):
             self._restored = own = mine.pop(replica_files.KEY)
-            if own.get("save", tag) != tag:
-                raise ValueError(
-                    f"{file} belongs to another save, {own['save']}: copy checkpoints with their whole folders"
-                )
             self.resume.load_state(own["resume"], mine)
-        self.saves.continues(path, tag)
-        self._restored_from = file
         if self._running:  # tuners save and restore in the middle of a fit
             self.restore_engine()
         return mine
 
-    def _mean(self, path: Any, pointer: State, read: Callable[[Any], State]) -> State:
-        """Compute the consensus model from the replicas' files, for main files that do not hold it."""
-        tag, size = str(pointer["replicas"]), int(pointer["world_size"])
-        files = [replica_files.file(path, tag, rank, size) for rank in range(size)]
-        first = _readable(files[0], read)
-        first.pop(replica_files.KEY)
-        states = (_readable(f, read)["state_dict"] for f in files)
-        return ordinary({**first, "state_dict": replica_files.mean(states, pointer["means"])})
+    def _mean(self, main: Main) -> State:
+        """The checkpoint of the consensus model: the main file or, if this holds no model, the mean of the replicas' files."""
+        store, pointer = self.strategy.store, main.entry
+        if pointer is None or "means" not in pointer:
+            return {name: value for name, value in store.whole(main).items() if name != replica_files.KEY}
+
+        def mean(states: Iterator[State]) -> State:
+            first = next(states)
+            first.pop(replica_files.KEY)
+            weights = (state["state_dict"] for state in chain([first], states))
+            return ordinary({**first, "state_dict": replica_files.mean(weights, pointer["means"])})
+
+        return store.read_all(main, str(pointer["replicas"]), int(pointer["world_size"]), mean)
 
     def restore_engine(self) -> None:
         """Restore the engine's state that :meth:`load` has read, if any.
@@ -269,17 +259,6 @@ class ReplicaCheckpoints:
                 f"{type(self.strategy).__name__}(buffers={after!r}): the checkpoint was written with buffers={before!r}; "
                 f"resume with buffers={before!r}"
             )
-
-
-def _readable(path: Any, read: Callable[[Any], State]) -> State:
-    try:
-        with replica_files.local(path) as place:
-            return read(place)
-    except FileNotFoundError:
-        raise
-    except Exception as error:
-        reason = (str(error).splitlines() or [type(error).__name__])[0]
-        raise ValueError(f"cannot read the checkpoint {path}: {reason}") from error
 
 
 def copied(value: Any, device: str | None = None) -> Any:

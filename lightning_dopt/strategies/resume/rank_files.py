@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol
+from functools import cached_property
+from typing import Any, Protocol, TypeVar
 
-from lightning_dopt.lightning import ParallelStrategy
-from lightning_dopt.strategies.resume import replica_files
+from lightning_dopt.lightning import ParallelStrategy, SIGTERMException, TrainerFn
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.resume import last
+from lightning_dopt.strategies.resume.disks import Disks
+from lightning_dopt.strategies.resume.rank_store import RankStore
 from lightning_dopt.strategies.resume.resume import ExactResume
 
+T = TypeVar("T")
 State = dict[str, Any]
 
 
@@ -24,18 +30,58 @@ class RankCheckpoints(Protocol):
         """Read the main file and, to resume training, this rank's own."""
 
 
-class RankFiles(ParallelStrategy):
+class HasStore(ParallelStrategy):
+    """A strategy with a :class:`RankStore`. Its ranks agree on the checkpoint that a run resumes from."""
+
+    _wants_last = False
+
+    @cached_property
+    def store(self) -> RankStore:
+        """Writes, finds, checks and removes the files of checkpoints."""
+        return RankStore(self)
+
+    @property
+    @abstractmethod
+    def interrupted(self) -> bool:
+        """Whether the run has failed, so that other ranks may not answer."""
+
+    @abstractmethod
+    def gather(self, value: T) -> dict[int, T]:
+        """Return plain data of all ranks that have not failed, by rank. Collective."""
+
+    def choose_checkpoint(self, trainer: Any, wanted: Any) -> Any:
+        """Return what Lightning shall take for ``ckpt_path``. Called before the ranks are connected."""
+        self._wants_last = wanted == "last"
+        if wanted == "hpc" and self.global_rank != 0 and trainer.state.fn == TrainerFn.FITTING:
+            return None  # only the first node is sure to have it
+        return (last.last_at_address(trainer) if self._wants_last else None) or wanted
+
+    def agree_on_checkpoint(self, trainer: Any, path: Any) -> Any:
+        """Return the path that this rank loads from, given the one that Lightning has chosen here. Collective."""
+        wants_last, self._wants_last = self._wants_last, False
+        path = last.agree(Disks(self, self.world_size > 1), path, trainer, wants_last)
+        self.store.all_load = bool(path)
+        return path
+
+
+_private.let_choose_checkpoints(HasStore)
+
+
+class RankFiles(HasStore):
     """A strategy that resumes training exactly, with a file for each rank.
 
     Derived classes set :attr:`_checkpoints` in ``__init__``.
     """
 
     _checkpoints: RankCheckpoints
+    _saves_when_stopped = True
+    """Whether a run that a signal has stopped brings its last checkpoints up to date."""
 
     def save_checkpoint(self, checkpoint: State, filepath: Any, storage_options: Any = None) -> None:
         """Write a file for each rank, then the main file with one model, then remove the files of the save before."""
         write = super().save_checkpoint
-        self._checkpoints.save(checkpoint, filepath, lambda c, p: write(c, p, storage_options), storage_options)
+        if not self.store.protects(filepath):
+            self._checkpoints.save(checkpoint, filepath, lambda c, p: write(c, p, storage_options), storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> State:  # type: ignore[override]
         """Read this rank's state to resume training, the main file otherwise.
@@ -49,13 +95,17 @@ class RankFiles(ParallelStrategy):
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint with the files of all ranks."""
         super().remove_checkpoint(filepath)
-        if self.is_global_zero:
-            replica_files.remove(filepath)
+        self.store.remove(filepath, now=not _private.is_training(self.lightning_module))
 
     def process_dataloader(self, dataloader: object) -> object:
         """Make a loader resumable in the middle of an epoch."""
         assert self.lightning_module is not None
         return self._checkpoints.resume.wrap(super().process_dataloader(dataloader), self.lightning_module.trainer)
+
+    def on_train_start(self) -> None:
+        """Start the saves of a fit."""
+        super().on_train_start()
+        self.store.begin()
 
     def on_validation_start(self) -> None:
         """Keep the random state, so that validation does not change training."""
@@ -67,3 +117,18 @@ class RankFiles(ParallelStrategy):
         """Restore the random state."""
         self._checkpoints.resume.on_validation_end()
         super().on_validation_end()
+
+    def on_train_end(self) -> None:
+        """Remove the checkpoints that callbacks have given up from all disks."""
+        self.store.sweep()
+        super().on_train_end()
+
+    def on_exception(self, exception: BaseException) -> None:
+        """If all ranks have stopped together after a signal, bring the last checkpoints up to date."""
+        module = self.lightning_module
+        stopped = isinstance(exception, SIGTERMException | KeyboardInterrupt)
+        alone = self.world_size == 1 and isinstance(exception, SIGTERMException)
+        if module is not None and self._saves_when_stopped and stopped and (alone or not self.interrupted):
+            _private.save_last(module.trainer)
+            self.store.sweep()
+        super().on_exception(exception)

@@ -2,7 +2,8 @@
 
 ``epoch=3.ckpt`` is an ordinary Lightning checkpoint with the consensus model. ``epoch=3.ckpt.replicas/<tag>/`` holds one
 complete checkpoint per rank. The main file names its tag and is written last, atomically; older tags are removed only
-then. So a kill at any moment leaves either the previous checkpoint or the new one complete.
+then. So a kill at any moment leaves either the previous checkpoint or the new one complete. The functions here act on the
+disk that this rank sees, and other ranks may remove the same files at the same time.
 """
 
 from __future__ import annotations
@@ -12,13 +13,12 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import fsspec
 import torch
-from fsspec.core import url_to_fs
 
 from lightning_dopt.lightning import CheckpointIO
 from lightning_dopt.strategies.resume import whole_files
@@ -43,7 +43,7 @@ def new_tag(global_step: int, run: str | None = None) -> str:
 
 def folder(path: str | os.PathLike[str], tag: str) -> str:
     """The folder of the replicas' files of the checkpoint at ``path`` (links are followed)."""
-    return f"{_resolve(path)}.replicas/{tag}"
+    return f"{resolve(path)}.replicas/{tag}"
 
 
 def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
@@ -67,10 +67,19 @@ def local(path: Any) -> Iterator[Any]:
         yield copy
 
 
-def missing(path: str | os.PathLike[str], tag: str, size: int) -> list[int]:
-    """The ranks without a file."""
-    fs = _fs(path)
-    return [r for r in range(size) if not fs.exists(url_to_fs(file(path, tag, r, size))[1])]
+def saves(path: str | os.PathLike[str]) -> list[str]:
+    """The tags of the saves that have a folder for the checkpoint at ``path``; the user's files there are none."""
+    return [name for name in whole_files.names(f"{path}.replicas") if _SAVE.fullmatch(name)]
+
+
+def announce(path: str | os.PathLike[str]) -> None:
+    """Create the folder for the saves of a checkpoint, before any rank writes a file.
+
+    A node with files of a checkpoint of which the first node has no such folder can then tell that the first node has lost it.
+    """
+    if whole_files.is_local(path):
+        with suppress(OSError):  # writing the file will say why
+            os.makedirs(f"{resolve(path)}.replicas", exist_ok=True)
 
 
 class Saves:
@@ -92,7 +101,7 @@ class Saves:
     def continues(self, path: str | os.PathLike[str], tag: str) -> None:
         """Note that this run continues from a save."""
         self._known.add(_parsed(tag)[1][:_RUN])
-        self._latest[_resolve(path)] = tag
+        self._latest[resolve(path)] = tag
 
     def keep_latest(self, path: str | os.PathLike[str], tag: str, io: CheckpointIO) -> None:
         """Remove all saves of these runs for a checkpoint except ``tag``, after ``io`` was given the main file.
@@ -100,36 +109,39 @@ class Saves:
         If ``io`` writes in the background, the save before it stays, too.
         """
         in_background = whole_files.direct(io) is not io
-        kept = {tag, self._latest.get(_resolve(path))} if in_background else {tag}
-        self._latest[_resolve(path)] = tag
-        fs, root = url_to_fs(f"{_resolve(path)}.replicas")
-        for entry in fs.ls(root, detail=False):
-            name = os.path.basename(str(entry).rstrip("/"))
-            if name not in kept and _SAVE.fullmatch(name) and _parsed(name)[1][:_RUN] in self._known:
-                fs.rm(entry, recursive=True)
+        kept = {tag, self._latest.get(resolve(path))} if in_background else {tag}
+        self._latest[resolve(path)] = tag
+        for name in saves(resolve(path)):
+            if name not in kept and _parsed(name)[1][:_RUN] in self._known:
+                whole_files.discard(folder(path, name))
 
 
 def prune_before(path: str | os.PathLike[str], tag: str) -> None:
     """Remove the replicas of saves before ``tag``: of other fits, and of earlier steps of the same fit."""
-    fs, root = url_to_fs(f"{_resolve(path)}.replicas")
     step, run = _parsed(tag)
-    for entry in fs.ls(root, detail=False):
-        other_step, other_run = _parsed(os.path.basename(str(entry).rstrip("/")))
+    for name in saves(resolve(path)):
+        other_step, other_run = _parsed(name)
         if other_run != run or other_step < step:
-            fs.rm(entry, recursive=True)
+            whole_files.discard(folder(path, name))
 
 
-def remove(path: str | os.PathLike[str]) -> None:
-    """Remove the replicas' files of a checkpoint, and their folder if it has no other files."""
-    fs, root = url_to_fs(f"{path}.replicas")
-    if not fs.exists(root):
-        return
-    entries = [str(entry).rstrip("/") for entry in fs.ls(root, detail=False)]
-    saves = [entry for entry in entries if _SAVE.fullmatch(os.path.basename(entry))]
-    for entry in saves:
-        fs.rm(entry, recursive=True)
-    if len(saves) == len(entries) and not os.path.islink(root) and fs.exists(root):
-        fs.rm(root, recursive=True)
+def remove(path: str | os.PathLike[str], tags: Collection[str] | None = None, keep_folder: bool = False) -> list[str]:
+    """Remove the replicas' files of a checkpoint, and their folder if it has no other files.
+
+    Args:
+        path: Of the main file.
+        tags: The saves to remove; ``None`` means all.
+        keep_folder: Whether the folder stays, because other ranks write into it.
+
+    Returns:
+        The tags of the saves that were removed.
+    """
+    removed = [name for name in saves(path) if tags is None or name in tags]
+    for name in removed:
+        whole_files.discard(f"{path}.replicas/{name}")
+    if not keep_folder:
+        whole_files.discard_if_empty(f"{path}.replicas")
+    return removed
 
 
 def pointer(tag: str, size: int, plan: str, means: list[float] | None = None, **more: Any) -> dict[str, Any]:
@@ -188,10 +200,6 @@ def _parsed(tag: str) -> tuple[int, str]:
     return int(step), run
 
 
-def _fs(path: str | os.PathLike[str]) -> fsspec.AbstractFileSystem:
-    return url_to_fs(str(path))[0]
-
-
-def _resolve(path: str | os.PathLike[str]) -> str:
-    text = str(path)
-    return os.path.realpath(text) if "://" not in text else text
+def resolve(path: str | os.PathLike[str]) -> str:
+    """A local path with ``~`` and links followed; an address as it is."""
+    return whole_files.real(path) if whole_files.is_local(path) else str(path)

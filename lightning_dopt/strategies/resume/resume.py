@@ -108,7 +108,7 @@ class ExactResume:
         self._restore_loading(trainer, state)
         parameters = dict(trainer.lightning_module.named_parameters())
         for name, gradient in state["gradients"].items():
-            parameters[name].grad = gradient.to(parameters[name].device)
+            _set_gradient(parameters[name], gradient)
 
     def on_train_end(self, trainer: Trainer) -> None:
         """Keep the state for checkpoints saved after ``fit``, when there are no loaders."""
@@ -246,7 +246,20 @@ def _open_gradients(trainer: Trainer) -> dict[str, torch.Tensor]:
         return {}
     if not module.automatic_optimization and trainer.training and loops.validates_next(trainer):
         return {}  # Lightning clears them for the next validation, which a resumed run skips
-    return {name: p.grad.detach() for name, p in module.named_parameters() if p.grad is not None}
+    return {name: _local(p.grad.detach()) for name, p in module.named_parameters() if p.grad is not None}
+
+
+def _local(tensor: torch.Tensor) -> torch.Tensor:
+    """This rank's shard of a sharded tensor; any other tensor itself."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _set_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+    if hasattr(parameter, "to_local"):
+        parameter.grad = torch.zeros_like(parameter)
+        _local(parameter.grad).copy_(gradient)
+    else:
+        parameter.grad = gradient.to(parameter.device)
 
 
 def _unnoticed(loader: SeededLoader) -> Start:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import re
 import shutil
+import sys
+import tempfile
 import zipfile
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -17,6 +21,8 @@ from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheck
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """What torch and Lightning call the files of a checkpoint that is a folder."""
+_CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
+"""How network mounts say that they have no ``fsync``."""
 
 
 class WholeFiles(TorchCheckpointIO):
@@ -32,7 +38,7 @@ class WholeFiles(TorchCheckpointIO):
         Raises:
             OSError: the disk is full or cannot be written; the old file stays.
         """
-        if storage_options is not None or not _is_local(path):
+        if storage_options is not None or not is_local(path):
             super().save_checkpoint(checkpoint, path, storage_options)
         else:
             replace(path, lambda part: _write(checkpoint, part))
@@ -43,9 +49,11 @@ class WholeFiles(TorchCheckpointIO):
         Raises:
             ValueError: the file has changed since it was written.
         """
-        if _is_local(path):
-            refuse_changed(path)
-        return super().load_checkpoint(path, *args, **kwargs)
+        if is_local(path):
+            refuse_changed(real(path))
+            return super().load_checkpoint(real(path), *args, **kwargs)
+        with tempfile.TemporaryDirectory() as folder:  # downloaded once, for the checksums and for torch
+            return self.load_checkpoint(download(str(path), os.path.join(folder, "copy.ckpt")), *args, **kwargs)
 
 
 class WritesWholeFiles:
@@ -89,13 +97,13 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
         path: A local path, with links followed, or an address that fsspec knows.
         write: Called with the temporary name.
     """
-    if not _is_local(path):
+    if not is_local(path):
         part = f"{path}.part"
         write(part)
         fs, target = url_to_fs(str(path))
         fs.mv(url_to_fs(part)[1], target)
         return
-    target = os.path.realpath(path)
+    target = real(path)
     folder, part = os.path.dirname(target), f"{target}.part"
     os.makedirs(folder, exist_ok=True)
     try:
@@ -117,7 +125,7 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
     Raises:
         IsADirectoryError: ``path`` is a folder with files that do not belong to a checkpoint.
     """
-    target = os.path.realpath(path)
+    target = real(path)
     before = f"{target}.before"
     folders = os.path.isdir(part) or os.path.isdir(target)
     foreign = [n for n in os.listdir(target) if not _SHARDED.fullmatch(n)] if os.path.isdir(target) else []
@@ -140,15 +148,15 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
 
 def _swap(one: str, other: str) -> bool:
     """Exchange two names atomically; False if the system cannot (Linux can, with most file systems)."""
-    swap = getattr(ctypes.CDLL(None), "renameat2", None)
+    swap = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
     here, exchanged = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
     return swap is not None and swap(here, os.fsencode(one), here, os.fsencode(other), exchanged) == 0
 
 
 def latest(path: Any) -> Any:
     """``path``, or the old version if the process was killed while :func:`exchange` replaced it."""
-    before = f"{os.path.realpath(path)}.before"
-    return before if not os.path.exists(path) and os.path.exists(before) else path
+    before = f"{real(path)}.before"
+    return before if not os.path.exists(real(path)) and os.path.exists(before) else path
 
 
 def remove(path: str) -> None:
@@ -161,9 +169,15 @@ def remove(path: str) -> None:
 
 def to_disk(path: str | os.PathLike[str]) -> None:
     """Write a file, or the names in a folder, from the system's cache to the disk."""
-    descriptor = os.open(path, os.O_RDONLY)
+    windows = sys.platform == "win32"  # which opens no folders, and syncs only what is open for writing
+    if windows and os.path.isdir(path):
+        return
+    descriptor = os.open(path, os.O_RDWR if windows else os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            raise
     finally:
         os.close(descriptor)
 
@@ -183,6 +197,8 @@ def refuse_changed(path: str | os.PathLike[str]) -> None:
             raise ValueError("its end is missing")
         return  # the old format has no checksums
     with zipfile.ZipFile(path) as parts:
+        if not any(part.CRC for part in parts.infolist()):
+            return  # written with torch.serialization.set_crc32_options(False)
         try:
             changed = parts.testzip()
         except (zipfile.BadZipFile, EOFError) as error:
@@ -204,5 +220,62 @@ def _write(checkpoint: dict[str, Any], path: str) -> None:
         raise OSError(reason.errno, f"{os.strerror(reason.errno or 0)}: {path} is not written") from error
 
 
-def _is_local(path: str | os.PathLike[str]) -> bool:
+def is_local(path: str | os.PathLike[str]) -> bool:
+    """Whether a path is no fsspec address."""
     return "://" not in str(path)
+
+
+def real(path: str | os.PathLike[str]) -> str:
+    """A local path with ``~`` and links followed."""
+    return os.path.realpath(os.path.expanduser(path))
+
+
+def exists(path: str | os.PathLike[str]) -> bool:
+    """Whether there is a file or folder at a path or address."""
+    fs, inner = _uncached(path)
+    return bool(fs.exists(inner))
+
+
+def names(folder: str | os.PathLike[str]) -> list[str]:
+    """The names in a folder at a path or address; none if there is no such folder."""
+    fs, inner = _uncached(folder)
+    try:
+        entries = [str(entry).rstrip("/") for entry in fs.ls(inner, detail=False)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return sorted(os.path.basename(entry) for entry in entries if entry != inner.rstrip("/"))
+
+
+def discard(folder: str) -> None:
+    """Remove a folder at a path or address. Other ranks may remove it at the same time."""
+    if is_local(folder):
+        shutil.rmtree(os.path.expanduser(folder), ignore_errors=True)
+        return
+    fs, inner = _uncached(folder)
+    for name in names(folder):
+        with suppress(FileNotFoundError):
+            fs.rm(f"{inner}/{name}", recursive=True)
+    discard_if_empty(folder)
+
+
+def discard_if_empty(folder: str) -> None:
+    """Remove a folder at a path or address, unless it has files or is a link."""
+    fs, inner = _uncached(folder)
+    with suppress(OSError):
+        if fs.isdir(inner) and not names(folder):  # buckets have no empty folders
+            fs.rmdir(inner)
+
+
+def download(address: str, path: str) -> str:
+    """Copy a file from an address to a local path, and return this path."""
+    fs, inner = _uncached(address)
+    with fs.open(inner, "rb") as there, open(path, "wb") as here:
+        shutil.copyfileobj(there, here, 2**24)
+    return path
+
+
+def _uncached(path: str | os.PathLike[str]) -> tuple[Any, str]:
+    """The file system of a path, without the listings that it remembers: other ranks change the same folders."""
+    fs, inner = url_to_fs(str(path))
+    fs.invalidate_cache()
+    return fs, inner

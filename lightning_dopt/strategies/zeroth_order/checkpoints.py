@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies.processes.collectives import Collectives
-from lightning_dopt.strategies.resume import ExactResume, replica_files, whole_files
+from lightning_dopt.strategies.resume import ExactResume, whole_files
 from lightning_dopt.strategies.resume.resume import ordinary
 from lightning_dopt.zeroth_order import UpdateLog, ZerothOrder
 from lightning_dopt.zeroth_order.updates import KEY
@@ -38,7 +38,6 @@ class ZerothOrderCheckpoints:
     def __init__(self, strategy: HasUpdates) -> None:
         self.strategy = strategy
         self.resume = ExactResume()
-        self.saves = replica_files.Saves()
         self.measured: tuple[Tensor, int] | None = None
         """Losses and inputs of the batches since the last step, from a checkpoint between two steps."""
 
@@ -54,28 +53,23 @@ class ZerothOrderCheckpoints:
         s = self.strategy
         module = s.lightning_module
         assert module is not None
-        whole_files.finish(s.checkpoint_io)
         if s.steps is None or "optimizer_states" not in checkpoint or s.interrupted:
+            whole_files.finish(s.checkpoint_io)
             write(checkpoint, path)
             return
-        path, tag = s.broadcast((path, self.saves.new(int(checkpoint["global_step"]))))
-        file = replica_files.file(path, tag, s.global_rank, s.world_size)
         own = {
             "resume": self.resume.save_state(module.trainer),
             "loops": checkpoint["loops"],
             "losses": s.steps.losses,
             "inputs": s.steps.inputs,
         }
-        whole_files.direct(s.checkpoint_io).save_checkpoint(own, file, storage_options=storage_options)
-        s.barrier("ranks saved")
+        save = s.store.write(path, int(checkpoint["global_step"]), own, storage_options)
         s.updates.finish(module)
         checkpoint = ordinary(checkpoint)
-        checkpoint[KEY] = {"ranks": tag, "world_size": s.world_size, "updates": s.updates.state_dict()}
+        checkpoint[KEY] = {"ranks": save.tag, "world_size": s.world_size, "updates": s.updates.state_dict()}
         if s.save == "updates":
             checkpoint["state_dict"] = {}
-        write(checkpoint, path)
-        if s.is_global_zero:
-            self.saves.keep_latest(path, tag, s.checkpoint_io)
+        s.store.commit(save, lambda: write(checkpoint, save.path))
 
     def load(self, path: Any, read: Callable[[Any], State]) -> State:
         """Read the main file and, to resume training, add this rank's state. Collective when fitting.
@@ -84,7 +78,9 @@ class ZerothOrderCheckpoints:
             path: Of the main file.
             read: Reads a file.
         """
-        main, s = read(path), self.strategy
+        s = self.strategy
+        found = s.store.find(path, read, KEY, "ranks")
+        main = s.store.whole(found)
         if KEY not in main:
             return main
         pointer = main[KEY]
@@ -92,20 +88,13 @@ class ZerothOrderCheckpoints:
         if s.lightning_module is None or s.lightning_module.trainer.state.fn != TrainerFn.FITTING:
             return main
         tag, size = str(pointer["ranks"]), int(pointer["world_size"])
-        mine = None
-        if size == s.world_size:
-            try:
-                mine = read(replica_files.file(path, tag, s.global_rank, size))
-            except FileNotFoundError:
-                mine = None
-        if not s.reduce_boolean_decision(mine is not None, all=True):
+        mine = s.store.read_own(found, tag)[0] if size == s.world_size else None
+        if mine is None:
             rank_zero_warn(
                 f"{path} was written by {size} ranks, this run has {s.world_size} or lacks their files: the weights are restored; "
                 "random numbers and the position within the epoch start again"
             )
             return main
-        assert mine is not None
-        self.saves.continues(path, tag)
         self.measured = mine["losses"], mine["inputs"]
         main["loops"] = mine["loops"]
         self.resume.load_state(mine["resume"], main)

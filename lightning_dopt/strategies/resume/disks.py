@@ -1,0 +1,161 @@
+"""Ranks that may not share a disk: one outcome for all of them, and files that travel to the nodes that lack them."""
+
+from __future__ import annotations
+
+import os
+import socket
+import tempfile
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol, TypeVar
+
+import fsspec
+import torch
+
+from lightning_dopt.comm import plain
+
+T = TypeVar("T")
+
+_PART = 2**24
+"""Bytes of a file that are sent at a time."""
+
+
+class Ranks(Protocol):
+    """What a strategy knows about its ranks."""
+
+    @property
+    def global_rank(self) -> int:
+        """This rank."""
+
+    @property
+    def node_rank(self) -> int:
+        """The node of this rank."""
+
+    def gather(self, value: T) -> dict[int, T]:
+        """Return the values of all ranks that have not failed, by rank. Collective."""
+
+
+class Disks:
+    """Runs file operations on all ranks, so that all succeed or all raise.
+
+    Args:
+        ranks: The strategy.
+        together: Whether all ranks take part; otherwise this rank acts as if it were the only one.
+    """
+
+    def __init__(self, ranks: Ranks, together: bool) -> None:
+        self.ranks, self.together = ranks, together
+
+    @property
+    def node(self) -> str:
+        """This node, for errors."""
+        return f"node {self.ranks.node_rank} ({socket.gethostname()})"
+
+    def gather(self, value: T) -> dict[int, T]:
+        """Return the values of all ranks, by rank. Collective."""
+        return self.ranks.gather(value) if self.together else {self.ranks.global_rank: value}
+
+    def agreed(self, what: str, action: Callable[[], T], kind: type[Exception] = OSError) -> T:
+        """Run ``action`` on every rank, and wait for all. Collective.
+
+        Args:
+            what: Begins the error, such as ``"cannot write x.ckpt"``.
+            action: Acts on this rank's disk.
+            kind: The error of the ranks on which ``action`` has not failed.
+
+        Raises:
+            Exception: on all ranks, if ``action`` has failed on one.
+        """
+        try:
+            result = action()
+        except Exception as error:
+            line = f"{what} on {self.node}: {first_line(error)}"
+            self.gather(line)
+            if isinstance(error, OSError) and error.errno is not None:
+                raise OSError(error.errno, line) from error
+            raise
+        for failure in filter(None, self.gather("").values()):
+            raise kind(failure)
+        return result
+
+    def with_files(
+        self, what: str, have: Mapping[str, str], need: Collection[str], use: Callable[[dict[str, str]], T]
+    ) -> T:
+        """Call ``use`` with the paths of the files that this rank needs. Collective.
+
+        A file that this rank lacks comes from a rank that has it. It is sent once to each node, into a temporary folder.
+
+        Args:
+            what: Begins errors.
+            have: Paths of the files that this rank can read, by name.
+            need: Names of the files that it needs; some rank must have each.
+            use: Takes paths by name. They are valid until it returns.
+        """
+        rank, node = self.ranks.global_rank, self.ranks.node_rank
+        lacking = [name for name in need if name not in have]
+        routes = _routes(self.gather((node, list(have), lacking)))
+        paths = {name: have[name] for name in need if name in have}
+        if not routes:
+            return use(paths)
+        with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
+            received = self.agreed(what, lambda: _transfer(routes, rank, have, folder))
+            for other, theirs in self.gather((node, received)).values():
+                paths |= {name: theirs[name] for name in lacking if other == node and name in theirs}
+            return self.agreed(what, lambda: use(paths), ValueError)  # also keeps the folder until all have read
+
+
+def first_line(error: BaseException) -> str:
+    """The first line of an error, or its type."""
+    return (str(error).splitlines() or [type(error).__name__])[0]
+
+
+def _routes(ranks: Mapping[int, tuple[int, list[str], list[str]]]) -> list[tuple[str, int, int]]:
+    """Name, source and target of each transfer, from each rank's node and the names that it has and lacks."""
+    routes: dict[tuple[str, int], tuple[str, int, int]] = {}
+    for target, (node, _, lacking) in sorted(ranks.items()):
+        for name in lacking:
+            holders = [(other != node, rank) for rank, (other, names, _) in ranks.items() if name in names]
+            routes.setdefault((name, node), (name, min(holders)[1], target))
+    return list(routes.values())
+
+
+def _transfer(routes: list[tuple[str, int, int]], rank: int, have: Mapping[str, str], folder: str) -> dict[str, str]:
+    """Take this rank's part in all transfers, and return the paths of what it has received.
+
+    An error of a disk is raised after the last transfer, so that no other rank waits for this one.
+    """
+    received: dict[str, str] = {}
+    errors: list[OSError] = []
+    for number, (name, source, target) in enumerate(routes):
+        try:
+            if rank == source:
+                _send(have[name], target)
+            elif rank == target:
+                received[name] = os.path.join(folder, f"{number}-{os.path.basename(name)}")
+                _receive(received[name], source)
+        except OSError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return received
+
+
+def _send(path: str, target: int) -> None:
+    try:
+        with fsspec.open(path, "rb", expand=False) as file:
+            while part := file.read(_PART):
+                plain.send(torch.frombuffer(bytearray(part), dtype=torch.uint8), target)
+    finally:
+        plain.send(None, target)
+
+
+def _receive(path: str, source: int) -> None:
+    part: Any = plain.receive(source)
+    try:
+        with open(path, "wb") as file:
+            while part is not None:
+                file.write(part.numpy())
+                part = plain.receive(source)
+    except OSError:
+        while part is not None:
+            part = plain.receive(source)
+        raise

@@ -1,0 +1,153 @@
+"""Checkpoints of a sharded run: Lightning's, and a small file for each rank with what an exact resume needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.lightning import TrainerFn, rank_zero_warn
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.nodes import NodeReplicas
+from lightning_dopt.strategies.processes.watched import WatchedRanks
+from lightning_dopt.strategies.resume import ExactResume, shard_folders
+from lightning_dopt.strategies.resume.rank_store import Main
+from lightning_dopt.strategies.resume.resume import ordinary
+
+State = dict[str, Any]
+KEY = "lightning_dopt.sharded"
+"""Entry of the checkpoint with the counters, the checksums of the shards, and the name of the ranks' files."""
+
+
+class HasShards(WatchedRanks):
+    """A strategy that shards the model."""
+
+    ledger: Ledger
+    steps: int
+    _nodes: NodeReplicas | None
+
+
+class ShardedCheckpoints:
+    """Saves and restores a sharded run.
+
+    Args:
+        strategy: The strategy; it calls these methods from its hooks with similar names.
+    """
+
+    def __init__(self, strategy: HasShards) -> None:
+        self.strategy = strategy
+        self.resume = ExactResume()
+        self.trained = False
+        """Whether the module holds the weights of a fit, so that a checkpoint can resume it."""
+        self.weights_only: bool | None = None
+        """The option of the present load."""
+
+    def save(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
+        """Write a small file for each rank, then the shards, then remove the files of the save before.
+
+        Args:
+            checkpoint: Lightning's checkpoint, with this rank's shards.
+            path: Of the folder or file.
+            write: Writes to a local path. Collective.
+            storage_options: Refused by ``write``.
+        """
+        s = self.strategy
+        if s.interrupted:
+            rank_zero_warn(f"{path} is not written: the run has failed, and shards of other ranks cannot be collected")
+            return
+        s.store.remove_more = partial(shard_folders.remove_own, rank=s.global_rank)
+        entry: State = {"steps": s.steps, "ledger": s.ledger.state_dict(), "nodes": None}
+        if not self.trained or "optimizer_states" not in checkpoint:
+            s.store.sweep()
+            self._write(checkpoint | {KEY: entry}, str(s.broadcast(path)), write)
+            return
+        between = None if s._nodes is None else s._nodes.rank_state()
+        save = s.store.write(path, s.steps, (between or {}) | self._own_state(checkpoint))
+        entry |= {"ranks": save.tag, "world_size": s.world_size}
+        if s._nodes is not None and between is not None:
+            entry["nodes"] = {"tag": save.tag, "ranks": s.world_size, "node_size": s._nodes.node_size}
+        s.store.commit(save, lambda: self._write(ordinary(checkpoint) | {KEY: entry}, save.path, write))
+
+    def _write(self, checkpoint: State, path: str, write: Callable[[State, Any], None]) -> None:
+        s = self.strategy
+
+        def write_here(part: str) -> None:
+            with _private.own_paths(s):
+                write(checkpoint, part)
+
+        shard_folders.save(s.store.writers(), path, s.local_rank == 0, checkpoint, KEY, write_here)
+
+    def _own_state(self, checkpoint: State) -> State:
+        s = self.strategy
+        assert s.lightning_module is not None
+        return {
+            "resume": self.resume.save_state(s.lightning_module.trainer),
+            "loops": checkpoint["loops"],
+            "ledger": s.ledger.state_dict(),
+            "buffers": _saved_buffers(s.lightning_module),
+        }
+
+    def load(self, path: Any, read: Callable[[Any], State]) -> State:
+        """Load the shards into module and optimizers and, to resume training, add this rank's state. Collective.
+
+        Args:
+            path: Of the folder or file.
+            read: Loads from a local path. Collective.
+        """
+        s = self.strategy
+        assert s.lightning_module is not None
+        s.store.all_load = True
+        disks, leader = s.store.writers(), s.local_rank == 0
+
+        def read_here(local: str) -> State:
+            with _private.own_paths(s):
+                return read(local)
+
+        with shard_folders.on_this_disk(disks, path, leader) as here:
+            main = s.store.find(path, lambda _: shard_folders.read_head(here, self.weights_only), KEY, "ranks")
+            entry = main.entry or {}
+            checkpoint = shard_folders.load(disks, here, leader, main.state is not None, entry.get("files"), read_here)
+        if entry:
+            s.steps = int(entry["steps"])
+            s.ledger.load_state_dict(entry["ledger"])
+        self.trained = False
+        if s.lightning_module.trainer.state.fn == TrainerFn.FITTING:
+            self._restore_own(replace(main, read=s.checkpoint_io.load_checkpoint), entry, checkpoint)
+        return checkpoint
+
+    def _restore_own(self, main: Main, entry: State, checkpoint: State) -> None:
+        """Add this rank's file. Checkpoints of format 1 have such files only with ``between``, and only its state in them."""
+        s, nodes = self.strategy, entry.get("nodes") or {}
+        assert s.lightning_module is not None
+        tag, size = entry.get("ranks", nodes.get("tag")), entry.get("world_size", nodes.get("ranks"))
+        mine, absent = s.store.read_own(main, tag) if size == s.world_size else (None, [])
+        same_nodes = s._nodes is not None and (size, nodes.get("node_size")) == (s.world_size, s._nodes.node_size)
+        if absent:
+            rank_zero_warn(
+                f"{main.path}: files of rank(s) {', '.join(map(str, absent))} are missing; all start with its weights, and "
+                "without momentum between nodes; random numbers and the position within the epoch start again"
+            )
+        elif s._nodes is not None and not same_nodes:
+            rank_zero_warn(
+                f"{main.path} was written without these nodes: all start with its weights, and without momentum"
+            )
+        if mine is None:
+            return
+        if s._nodes is not None and same_nodes:
+            s._nodes.restore(mine, s.optimizers, s.lightning_module)
+        if "resume" in mine:
+            checkpoint["loops"] = mine["loops"]
+            s.ledger.load_state_dict(mine["ledger"])
+            self.resume.load_state(mine["resume"], checkpoint)
+            for name, buffer in _saved_buffers(s.lightning_module).items():
+                buffer.copy_(mine["buffers"].get(name, buffer))
+
+
+def _saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """The buffers that belong to a checkpoint. Each rank has its own, and a sharded checkpoint keeps those of one."""
+    saved = set(module.state_dict(keep_vars=True))
+    return {name: b.detach() for name, b in module.named_buffers() if name in saved and not hasattr(b, "to_local")}
