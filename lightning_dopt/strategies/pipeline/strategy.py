@@ -287,7 +287,7 @@ class PipelineStrategy(PipelineEvaluation):
         syncs_next, late = (lambda: True), True
         if self.replicas is not None:
             syncs_next, late = self.replicas.engine.waits_for_all, self.replicas.plan.overlaps
-        self._signal = StopSignal(trainer, syncs_next, self._broadcast_stop, late)
+        self._signal = StopSignal(trainer, syncs_next, self._reduce_stop, late)
 
     # ------------------------------------------------------------------ the step
 

@@ -204,7 +204,15 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
                 torch.tensor(flags, device=self.root_device), lambda v: dist.broadcast(v, 0, async_op=True)
             )
             received = lambda: cast("list[int]", pending().tolist())  # noqa: E731
+        return self._acting_on(received)
 
+    def _reduce_stop(self, stop: bool) -> Callable[[], bool]:
+        """The same for a signal on any rank, where all ranks take the same steps."""
+        flags = [int(stop), int(self._signal is not None and self._signal.requeues)]
+        pending = self._reduce_max(torch.tensor(flags, device=self.root_device))
+        return self._acting_on(lambda: cast("list[int]", pending().tolist()))
+
+    def _acting_on(self, received: Callable[[], list[int]]) -> Callable[[], bool]:
         def wait() -> bool:
             stops, save = received()
             if save and self._signal is not None:

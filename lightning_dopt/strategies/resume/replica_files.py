@@ -110,7 +110,7 @@ class Saves:
         """
         in_background = whole_files.direct(io) is not io
         kept = {tag, self._latest.get(resolve(path))} if in_background else {tag}
-        self._latest[resolve(path)] = tag
+        self.continues(path, tag)  # rank 0 has named the run
         for name in saves(resolve(path)):
             if name not in kept and _parsed(name)[1][:_RUN] in self._known:
                 whole_files.discard(folder(path, name))
