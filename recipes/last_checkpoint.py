@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import signal
+import threading
 from typing import Any
 
 from lightning_dopt._checks import check_int
-from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer, TrainerFn
+from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
 from lightning_dopt.strategies.processes.watched import WatchedRanks
 
 
@@ -23,27 +25,35 @@ class LastCheckpoint(ModelCheckpoint):
     def __init__(self, dirpath: str, every_n_train_steps: int = 500) -> None:
         every = check_int("LastCheckpoint", "every_n_train_steps", every_n_train_steps, 1)
         super().__init__(dirpath, save_last=True, save_top_k=0, every_n_train_steps=every, enable_version_counter=False)
+        self._stops = False
+        self._signaled = False
+        self._step = 0
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Handle SIGTERM for Lightning's own strategies, such as DDP, whose ranks would stop at different steps.
+
+        Lightning restores the handler after ``fit``. The strategies of this package save and stop by themselves.
+        """
+        super().on_train_start(trainer, pl_module)
+        self._stops = not isinstance(trainer.strategy, WatchedRanks)
+        self._signaled, self._step = False, trainer.global_step
+        if self._stops and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, self._on_signal)
+
+    def _on_signal(self, signum: int, frame: object) -> None:
+        self._signaled = True
 
     def on_train_batch_end(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
-        """Save if it is time to, or after SIGTERM."""
+        """Save if it is time to. After SIGTERM on any rank, all save and stop when the optimizer has stepped."""
         super().on_train_batch_end(trainer, *args, **kwargs)
-        self._stop_if_signaled(trainer)
-
-    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Save if SIGTERM has come during validation."""
-        if trainer.state.fn == TrainerFn.FITTING and not trainer.sanity_checking:
-            self._stop_if_signaled(trainer)
+        stepped, self._step = trainer.global_step > self._step, trainer.global_step
+        if self._stops and stepped and trainer.strategy.reduce_boolean_decision(self._signaled, all=False):
+            self._save(trainer)
+            raise SIGTERMException
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Save the final model."""
         self._save(trainer)
-
-    def _stop_if_signaled(self, trainer: Trainer) -> None:
-        """Let Lightning's own strategies save and stop together, as those of this package do by themselves."""
-        strategy = trainer.strategy
-        if not isinstance(strategy, WatchedRanks) and strategy.reduce_boolean_decision(trainer.received_sigterm, False):
-            self._save(trainer)
-            raise SIGTERMException
 
     def _save(self, trainer: Trainer) -> None:
         if not trainer.fast_dev_run:

@@ -129,12 +129,14 @@ class CausalLM(LightningModule):
         return total / (len(batch[0]) * self._data.tokens_per_example)
 
     def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
-        """Log the loss and the perplexity over the tokens of all ranks."""
+        """Add a batch to the perplexity over the tokens of all ranks."""
         logits, targets = self._predict(batch)
-        mean = functional.cross_entropy(logits, targets, reduction="sum") / max(1, len(targets))
-        self.log("val/loss", mean, prog_bar=True, batch_size=len(targets), sync_dist=True)
         self.perplexity.update(logits[None], targets[None])
         self.log("val/perplexity", self.perplexity, batch_size=len(targets))
+
+    def on_validation_epoch_end(self) -> None:
+        """Log the loss by the perplexity: Lightning's own weighted mean rounds the ranks' mean number of tokens down."""
+        self.log("val/loss", self.perplexity.compute().log(), prog_bar=True, sync_dist=True)
 
     def configure_optimizers(self) -> Any:
         """AdamW, or SGD for a strategy without gradients; with a warm-up and a linear decay."""
