@@ -30,7 +30,8 @@ look before you train
   dopt topology NAME -n N --lambda WEIGHTS     weighted losses or weighted mixing on that graph?
   dopt audit METHOD [--OPTION VALUE ...]       what can a neighbor reconstruct from its messages?
 
-compare what you have trained
+use and compare what you have trained
+  dopt export CHECKPOINT FOLDER                the mean model, for transformers, peft, timm, or as safetensors
   dopt report RUN... [--mbit 20 --ms 25]       one HTML page: loss against steps, bytes and time
 
 `dopt COMMAND --help` explains the options of a command, `dopt --version` prints the version."""
@@ -48,6 +49,7 @@ COMMANDS = (
     "report",
     "recipes",
     "slow",
+    "export",
 )
 
 

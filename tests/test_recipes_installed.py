@@ -131,3 +131,25 @@ def test_a_missing_extra_is_one_line(empty: Path, capsys: pytest.CaptureFixture[
     Path("needs_peft.py").write_text("raise ModuleNotFoundError(\"No module named 'peft'\", name='peft')")
     said = refusal(capsys, "fit", "--model=needs_peft.Model")
     assert said == "dopt fit: this recipe needs peft: pip install 'lightning_dopt[finetune]'"
+
+
+def test_what_a_strategy_refuses_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    options = [
+        "--model=lightning.pytorch.demos.boring_classes.DemoModel",
+        "--trainer.devices=1",
+        "--trainer.logger=false",
+    ]
+    options += ["--data=lightning.pytorch.demos.boring_classes.BoringDataModule", "--trainer.max_steps=1"]
+    with pytest.raises(SystemExit, match="2"):
+        main(["fit", *options, "--trainer.strategy=zeroth_order"])
+    assert (
+        capsys.readouterr().err.splitlines()[-1].startswith("dopt fit: ZerothOrderStrategy: configure_optimizers must")
+    )
+
+
+def test_recipes_import_each_other_by_relative_names() -> None:
+    """So they work under both names, and in a copy of the folder."""
+    absolute = re.compile(r"^\s*(from|import) (lightning_dopt\.)?recipes\b", re.MULTILINE)
+    assert not [
+        file for file in (ROOT / "recipes").rglob("*.py") if file.stem != "demo" and absolute.search(file.read_text())
+    ]

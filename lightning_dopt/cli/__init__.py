@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 from lightning_dopt.cli.audit import audit_method
 from lightning_dopt.cli.describe import describe
+from lightning_dopt.cli.export import export
 from lightning_dopt.cli.parsers import one_line
 from lightning_dopt.cli.report import report
 from lightning_dopt.cli.simulate import simulate, spread
@@ -23,6 +24,7 @@ __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command
 _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "audit": audit_method,
     "describe": describe,
+    "export": export,
     "report": report,
     "simulate": simulate,
     "topology": show_topology,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+import traceback
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,6 +27,7 @@ _EXTRAS = dict.fromkeys(
     ["transformers", "peft", "datasets", "safetensors", "timm", "torchvision", "PIL"], "finetune"
 ) | {"sklearn": "recipes"}
 """The extra that installs each module that recipes import."""
+_STRATEGIES = Path(__file__).parent.parent / "strategies"
 
 
 class LightningParser(OneLine, LightningArgumentParser):
@@ -98,3 +100,8 @@ def train(arguments: Sequence[str] | None) -> None:
             raise
         install = f"pip install 'lightning_dopt[{_EXTRAS[missing[1]]}]'"
         raise BadInputError(f"this recipe needs {missing[1]}: {install}") from error
+    except ValueError as error:
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        if _STRATEGIES not in Path(where.filename).parents or not (where.line or "").startswith("raise ValueError"):
+            raise
+        raise BadInputError(one_line(str(error))) from error  # a strategy has refused the module or the Trainer

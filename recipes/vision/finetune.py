@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import math
 from difflib import get_close_matches
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import timm
 import torch
@@ -18,17 +17,15 @@ from torch.nn import functional
 from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy
 
-from lightning_dopt._checks import check_float, check_int
+from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.export import KEY
 
 from ..sites import InputError, on_every_rank
 from .pictures import IGNORED, PictureFolder
 
-EXPORT = "lightning_dopt.export"
-"""The entry of a checkpoint that describes its model to ``dopt export``."""
-
 
 class Finetune(LightningModule):
-    """Fine-tunes a timm model on a :class:`PictureFolder` with AdamW, a linear warm-up and a cosine decay.
+    """Fine-tunes a timm model on a :class:`PictureFolder` with a linear warm-up and a cosine decay.
 
     Logs ``train/loss`` and, over all sites, ``val/loss`` and ``val/acc``. The network is built once the classes are known: in
     ``setup``, or from a checkpoint.
@@ -39,6 +36,7 @@ class Finetune(LightningModule):
         lr: Peak of the learning rate.
         head_lr_factor: The new head learns this many times faster than the pretrained layers.
         weight_decay: Decay of matrices and kernels.
+        optimizer: ``sgd`` has no momentum; it is for strategies that need that, such as ``zeroth_order`` and ``demo``.
         warmup: Part of all steps in which the learning rate rises.
         freeze_statistics: Let BatchNorm use its pretrained statistics, in place of those of each batch.
         pretrained: ``False`` starts from random weights.
@@ -56,6 +54,7 @@ class Finetune(LightningModule):
         lr: float = 5e-4,
         head_lr_factor: float = 10.0,
         weight_decay: float = 0.05,
+        optimizer: Literal["adamw", "sgd"] = "adamw",
         warmup: float = 0.1,
         freeze_statistics: bool = False,
         pretrained: bool = True,
@@ -71,6 +70,7 @@ class Finetune(LightningModule):
         self.lr = check_float(owner, "lr", lr, 0.0, open_low=True)
         self.head_lr_factor = check_float(owner, "head_lr_factor", head_lr_factor, 0.0, open_low=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
+        self.optimizer = check_choice(owner, "optimizer", optimizer, ("adamw", "sgd"))
         self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
         self.seed = check_int(owner, "seed", seed, 0)
         self.label_names: list[str] = []
@@ -90,17 +90,22 @@ class Finetune(LightningModule):
         on_every_rank(self.trainer, lambda: self._build(data.classes, data.channels, self.pretrained))
 
     def _build(self, classes: list[str], channels: int, pretrained: bool, config: dict[str, Any] | None = None) -> None:
-        create = partial(timm.create_model, self.name, num_classes=len(classes), in_chans=channels, **self.model_args)
-        try:
-            if config is None:
-                config = self._config(create(), channels)
-            if config.get("fixed_input_size"):
-                create = partial(create, pretrained_cfg_overlay={"input_size": tuple(config["input_size"])})
+        def create() -> Any:
             with torch.random.fork_rng(devices=[]):
                 torch.default_generator.manual_seed(self.seed)
-                model = create(pretrained=pretrained)
+                model: Any = timm.create_model(
+                    self.name, pretrained, num_classes=len(classes), in_chans=channels, **self.model_args
+                )
                 if pretrained and model.pretrained_cfg.get("label_names") != classes:
                     _reset_head(model)  # timm keeps it if it has as many classes
+            return model
+
+        try:
+            model = create()
+            config = config or self._config(model, channels)
+            if config.get("fixed_input_size") and self.image_size and "img_size" not in self.model_args:
+                self.model_args["img_size"] = self.image_size  # timm resizes the embedding of positions
+                model = create()
         except (RuntimeError, TypeError, AssertionError, KeyError, OSError) as error:
             raise ValueError(f"--model.name {self.name}: timm cannot load it: {error}") from error
         self.model, self.label_names = model, list(classes)
@@ -170,7 +175,7 @@ class Finetune(LightningModule):
         self.log_dict({f"{split}/loss": self.loss, f"{split}/acc": self.accuracy}, prog_bar=True)
 
     def configure_optimizers(self) -> Any:
-        """AdamW without decay of norms and biases, and a schedule over all steps."""
+        """The optimizer, without decay of norms and biases, and a schedule over all steps."""
         head = {id(p) for p in _head(self.model).parameters()}
         kinds: dict[tuple[bool, bool], list[nn.Parameter]] = {}
         for p in self.parameters():
@@ -184,17 +189,17 @@ class Finetune(LightningModule):
             }
             for (new, decays), params in kinds.items()
         ]
-        optimizer = torch.optim.AdamW(groups, lr=self.lr)
+        optimizer = (torch.optim.SGD if self.optimizer == "sgd" else torch.optim.AdamW)(groups, lr=self.lr)
         steps = self.trainer.estimated_stepping_batches
         if not 0 <= steps < math.inf:
             raise InputError("the learning rate decays until the end: set --trainer.max_epochs or --trainer.max_steps")
-        factor = partial(_warmup_cosine, warmup=round(self.warmup * steps), steps=int(steps))
-        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factor(step))
+        warmup = round(self.warmup * steps)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warmup_cosine(step, warmup, int(steps)))
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Describe the network, for ``dopt export`` and for loading without the data."""
-        checkpoint[EXPORT] = self._description()
+        checkpoint[KEY] = self._description()
 
     def _description(self) -> dict[str, Any]:
         return {
@@ -210,7 +215,7 @@ class Finetune(LightningModule):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Build the network of the checkpoint; refuse to resume a run of another model or of other classes."""
-        saved, trainer = checkpoint.get(EXPORT, {}), self._trainer
+        saved, trainer = checkpoint.get(KEY, {}), self._trainer
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
@@ -227,15 +232,18 @@ class Finetune(LightningModule):
             if trainer.strategy.restore_checkpoint_after_setup:  # the network is sharded already
                 raise InputError(f"{source} has {differ[0]}: evaluate it with --trainer.strategy auto")
         self.name, self.model_args = saved["name"], saved["model_args"]
-        self._build(saved["label_names"], saved["in_chans"], False, saved["pretrained_cfg"])
+        self.image_size = None
+        # ZerothOrderStrategy may save updates only, which need the weights that the run began with.
+        pretrained = self.pretrained and not checkpoint["state_dict"]
+        self._build(saved["label_names"], saved["in_chans"], pretrained, saved["pretrained_cfg"])
 
 
 def _essentials(description: dict[str, Any]) -> dict[str, Any]:
     return {
         "the model": description["name"],
-        "the model_args": description["model_args"],
         "the classes": description["label_names"],
         "the input size": description["pretrained_cfg"]["input_size"],
+        "the model_args": description["model_args"],
     }
 
 

@@ -1,8 +1,10 @@
-# Fine-tune a pretrained timm model on your pictures, in one subfolder for each class, over a slow link.
+# Fine-tune a pretrained timm model on your pictures, in one subfolder for each class.
 # Command:   dopt fit -c vision/finetune --model.name resnet18.a1_in1k --data.path photos
-# Hardware:  any CPU or GPU; two processes with --trainer.devices 2, two machines with --trainer.num_nodes 2
-# Wall clock: depends on the pictures; for a run of a few min, see docs/finetune_vision.md
-# Expected:  val/acc after each epoch, and runs/vision_finetune/checkpoints/last.ckpt, which the same command resumes
+# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
+# Stopped:   the same command continues the run; --trainer.callbacks.dirpath FOLDER starts another one
+# Export:    dopt export runs/vision_finetune/checkpoints/last.ckpt my_model
+# Hardware:  all GPUs of the machine, or its CPU
+# Expected:  val/loss falls and val/acc rises from epoch to epoch
 
 seed_everything: 0
 ckpt_path: last
@@ -17,14 +19,14 @@ trainer:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: vision_finetune}
   callbacks:
-    - class_path: lightning.pytorch.callbacks.ModelCheckpoint
-      init_args: {dirpath: runs/vision_finetune/checkpoints, save_last: true, enable_version_counter: false}
+    - class_path: lightning_dopt.recipes.last_checkpoint.LastCheckpoint
+      init_args: {dirpath: runs/vision_finetune/checkpoints, every_n_train_steps: 500}
 model:
   class_path: lightning_dopt.recipes.vision.finetune.Finetune
   init_args:
     name: resnet18.a1_in1k
     image_size: null  # that of the pretrained model; 64 is affordable on a CPU
-    lr: 5.0e-4
+    lr: 5.0e-4  # for convolutional networks; transformers want 1.0e-4 or less
 data:
   class_path: lightning_dopt.recipes.vision.pictures.PictureFolder
   init_args:
