@@ -25,7 +25,7 @@ $(STAMP): pyproject.toml constraints.txt
 	$(BIN)/python -m pip install -q -c constraints.txt -e '.[recipes,finetune,report,test,lint]'
 	touch $(STAMP)
 
-run: $(STAMP)  ## train a small language model with DiLoCo and with DDP, side by side
+run: $(STAMP)  ## train a small language model with slow_link and with DDP, side by side
 	$(BIN)/python -m recipes.demo
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
@@ -48,11 +48,8 @@ lint: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-# LINK_TOOL: a program that starts ranks behind links of a given speed; without it only the unlimited case runs.
-LINK_TOOL ?= $(wildcard ../shared/tools/slownet)
-
 bench: $(STAMP)  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets
-	$(BIN)/python -m benchmarks.step_time $(if $(LINK_TOOL),--link-tool $(LINK_TOOL))
+	$(BIN)/python -m benchmarks.step_time
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.gossip_scaling
 	$(BIN)/python -m benchmarks.compressors --sizes 1000000 --seconds 0.1
 	$(BIN)/python -m benchmarks.powersgd

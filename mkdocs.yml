@@ -67,6 +67,7 @@ nav:
   - Guides:
       - With Lightning: lightning.md
       - Slow links and two sites: slow_links.md
+      - Emulated links: emulated_links.md
       - Two sites: two_sites.md
       - Comparing algorithms on non-IID data: non_iid.md
       - Many processes, many nodes: multinode.md

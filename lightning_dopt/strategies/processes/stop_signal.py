@@ -36,8 +36,8 @@ class StopSignal:
     --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
 
     If the next sync takes longer than :data:`STOP_EARLY` or :data:`REQUEUE_PATIENCE`, ranks do this between two local steps.
-    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM, but only after it has tried to agree:
-    a long step or validation must not cost the checkpoint.
+    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM, but only after it has tried to
+    agree: a long step or validation must not cost the checkpoint.
 
     With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
     step, and its result is used before the next.

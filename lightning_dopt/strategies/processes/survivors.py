@@ -70,7 +70,7 @@ class Survivors:
         def answer() -> Tensor:
             return plain.pack(got)
 
-        pending = self.world.rank_zerocollective(
+        pending = self.world.rank_zero_collective(
             mine,
             lambda j, sent: got.__setitem__(j, sent.clone()),
             answer,
