@@ -1,6 +1,6 @@
 """Decentralized and communication-efficient training for PyTorch Lightning."""
 
-from lightning_dopt import bilevel, compress, optim, outer, pipeline, plans, sharded, topology, zeroth_order
+from lightning_dopt import _earlier, bilevel, compress, optim, outer, pipeline, plans, sharded, topology, zeroth_order
 from lightning_dopt.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
 from lightning_dopt.combine import (
     Chebyshev,
@@ -73,7 +73,7 @@ from lightning_dopt.topology import (
 )
 from lightning_dopt.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
 
-__version__ = "0.1.0.dev0"
+__version__ = "0.1.0"
 
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
@@ -97,12 +97,14 @@ from lightning_dopt.strategies import (
     PlannedStrategy,
     ReplicaStrategy,
     ShardedStrategy,
+    SlowLinkStrategy,
     SparkleStrategy,
     ZerothOrderStrategy,
     register,
 )
 
 register()
+_earlier.apply()
 
 __all__ = [  # noqa: RUF022
     "After",
@@ -201,6 +203,7 @@ __all__ = [  # noqa: RUF022
     "SAM",
     "ShardedStrategy",
     "Sign",
+    "SlowLinkStrategy",
     "SparkleStrategy",
     "SimulatedWorld",
     "Simulation",

@@ -15,7 +15,8 @@ P = TypeVar("P", bound="Part")
 
 @functools.cache
 def _parameters_of(init: Callable[..., None]) -> tuple[inspect.Parameter, ...]:
-    return () if init is object.__init__ else tuple(inspect.signature(init).parameters.values())[1:]
+    parameters = () if init is object.__init__ else tuple(inspect.signature(init).parameters.values())[1:]
+    return tuple(p for p in parameters if (p.name, p.kind) != ("earlier", p.VAR_KEYWORD))
 
 
 class Part:
@@ -26,9 +27,18 @@ class Part:
     (anchors, memories, counters) is kept in the engine, so that several plans can share a component.
     """
 
+    _resolved_later: frozenset[str] = frozenset()
+    """Arguments that are no part of the identity, because the engine stores what it has made of them."""
+    _removed: dict[str, Any] | None = None
+    """Options of earlier releases that this component was given; see :mod:`lightning_dopt._earlier.options`."""
+
     def arguments(self) -> dict[str, Any]:
         """Return the constructor arguments by name, in the order of the signature."""
-        return {p.name: getattr(self, p.name) for p in self._parameters()}
+        return {p.name: getattr(self, p.name) for p in self._parameters()} | (self._removed or {})
+
+    def _identity(self) -> dict[str, Any]:
+        """Return the values by which a checkpoint knows this component."""
+        return self.arguments()
 
     @classmethod
     def _parameters(cls) -> tuple[inspect.Parameter, ...]:
@@ -36,7 +46,7 @@ class Part:
 
     def __repr__(self) -> str:
         defaults = {p.name: p.default for p in self._parameters()}
-        shown = [f"{name}={value!r}" for name, value in self.arguments().items() if value != defaults[name]]
+        shown = [f"{name}={value!r}" for name, value in self.arguments().items() if value != defaults.get(name)]
         return f"{type(self).__name__}({', '.join(shown)})"
 
     def __eq__(self, other: object) -> bool:

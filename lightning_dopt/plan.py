@@ -5,12 +5,13 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from typing import Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._checks import check_choice, check_flag, check_int
+from lightning_dopt._earlier.options import of_sync
 from lightning_dopt._part import Part, as_part
 from lightning_dopt._random import key
 from lightning_dopt.apply import Apply, Blocking
@@ -61,6 +62,10 @@ class Sync(Part):
         ValueError: a combination that does not work; the message has the reason and an alternative.
     """
 
+    _resolved_later = frozenset({"transport"})
+    _feedback_added = False
+    """Whether :class:`Plan` has wrapped the codec in error feedback."""
+
     def __init__(
         self,
         when: When | None = None,
@@ -72,7 +77,9 @@ class Sync(Part):
         outer: Outer | Callable[[list[Tensor]], Optimizer] | None = None,
         apply: Apply | None = None,
         transport: Transport = "auto",
+        **earlier: Any,
     ) -> None:
+        topology = of_sync(topology, **earlier)
         self.when = _typed("when", when if when is not None else Every(1), When)
         self.what = what_of(what)
         self.codec = _typed("codec", codec if codec is not None else Identity(), Codec)
@@ -299,6 +306,7 @@ def _remembering(sync: Sync, corrections: Sequence[Correction]) -> Sync:
         return sync
     remembering = copy.copy(sync)
     remembering.codec = ErrorFeedback(compressor)
+    remembering._feedback_added = True
     return remembering
 
 

@@ -50,7 +50,7 @@ def test_named_strategies_say_what_their_plans_say() -> None:
     for name, cls in NAMES.items():
         plan = getattr(plans, name)
         own = inspect.signature(plan).parameters
-        for key, parameter in inspect.signature(cls.__init__).parameters.items():
+        for key, parameter in inspect.signature(inspect.unwrap(cls.__init__)).parameters.items():
             if key not in ("self", "options"):
                 assert parameter.default == own[key].default, (name, key)
         assert set(own) <= set(inspect.signature(cls.__init__).parameters)

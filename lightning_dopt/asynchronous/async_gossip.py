@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._checks import check_choice, check_float
+from lightning_dopt._earlier.formats import FORMAT, migrated
 from lightning_dopt.asynchronous.a2cid2 import Acid
 from lightning_dopt.asynchronous.edges import Matchings
 from lightning_dopt.asynchronous.pair_exchange import PairExchange
@@ -272,7 +273,7 @@ class AsyncGossip:
             RuntimeError: called while exchanges are running, or before the first start.
         """
         self._check_stopped("state_dict")
-        out: dict[str, Any] = {"steps": self.steps, "index": self._index, "momentum": self.momentum}
+        out: dict[str, Any] = {"format": FORMAT, "steps": self.steps, "index": self._index, "momentum": self.momentum}
         out["x"] = self._by_name([s.x for s in self._states])
         out["xt"] = self._by_name([s.xt for s in self._states if s.xt is not None])
         duals = [s.duals for s in self._states if s.duals is not None]
@@ -289,6 +290,7 @@ class AsyncGossip:
         """
         if self.running:
             raise RuntimeError("AsyncGossip.load_state_dict: call stop() first")
+        state = migrated("asynchronous gossip", state)
         if state["momentum"] != self.momentum:
             raise ValueError(f"AsyncGossip(momentum={self.momentum!r}): the state was saved with {state['momentum']!r}")
         if set(state["x"]) != set(self.flat.tensors):

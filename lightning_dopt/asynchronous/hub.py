@@ -14,6 +14,9 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._checks import check_int
+from lightning_dopt._earlier.defaults import as_begun, say_continues
+from lightning_dopt._earlier.formats import FORMAT, migrated, stamp
+from lightning_dopt._identity import difference
 from lightning_dopt.asynchronous.hub_rules import Arrival, HubRule
 from lightning_dopt.outer import SGD
 from lightning_dopt.pace import ROUNDING, LocalSteps
@@ -55,6 +58,7 @@ class Hub:
 
     def __init__(self, rule: HubRule, start: Sequence[Tensor], n: int, local_steps: LocalSteps) -> None:
         self.rule, self.n, self.local_steps = rule, check_int("Hub", "n", n, 1), local_steps
+        self._defaults = FORMAT  # the format of the release with the defaults that the rule has
         check_hub(rule, n, local_steps)
         _warn_of_momentum(rule, n)
         self.reference = [t.detach().clone() for t in start]
@@ -171,8 +175,8 @@ class Hub:
     def state_dict(self) -> dict[str, Any]:
         """Return the whole state, including pushes that have not been applied yet."""
         return {
-            "rule": repr(self.rule),
-            "local_steps": repr(self.local_steps),
+            **stamp(rule=self.rule, local_steps=self.local_steps),
+            "defaults": self._defaults,
             "reference": [t.clone() for t in self.reference],
             "optimizer": deepcopy(self.optimizer.state_dict()),
             "version": self.version,
@@ -191,11 +195,17 @@ class Hub:
         Raises:
             ValueError: the state belongs to another rule, other local steps or another number of workers.
         """
-        for name, part in (("rule", self.rule), ("local_steps", self.local_steps)):
-            if state[name] != repr(part):
-                raise ValueError(f"Hub({name}={part!r}): the state was saved with {state[name]}")
+        state = migrated("hub", state)
+        rule = as_begun(state["identity"]["rule"], state["defaults"], self.rule)
+        if rule is None:
+            raise ValueError(f"Hub(rule={self.rule!r}): the state was saved with {state['rule']}")
+        if difference(state["identity"]["local_steps"], self.local_steps, "local_steps"):
+            raise ValueError(f"Hub(local_steps={self.local_steps!r}): the state was saved with {state['local_steps']}")
         if len(state["pushes"]) != self.n:
             raise ValueError(f"Hub(n={self.n}): the state was saved with {len(state['pushes'])} workers")
+        if rule is not self.rule:
+            say_continues(repr(rule), repr(self.rule))
+            self.rule, self._defaults = rule, state["defaults"]
         for own, saved in zip(self.reference, state["reference"], strict=True):
             own.copy_(saved)
         self.optimizer.load_state_dict(state["optimizer"])

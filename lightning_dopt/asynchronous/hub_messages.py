@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._identity import difference
 from lightning_dopt.asynchronous.hub_rules import HubRule
 from lightning_dopt.compress import Budget, Identity, Phases
 from lightning_dopt.compress.base import Codec, Compressor
@@ -87,7 +89,7 @@ class PushCodec:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors of the memory."""
-        return {"codec": repr(self.codec), "lanes": [{k: t.clone() for k, t in s.items()} for s in self._state]}
+        return {**stamp(codec=self.codec), "lanes": [{k: t.clone() for k, t in s.items()} for s in self._state]}
 
     @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -96,7 +98,8 @@ class PushCodec:
         Raises:
             ValueError: the state was saved with another codec.
         """
-        if state["codec"] != repr(self.codec):
+        state = migrated("push", state)
+        if difference(state["identity"]["codec"], self.codec, "codec"):
             raise ValueError(f"AsyncLocal(codec={self.codec!r}): the state was saved with {state['codec']}")
         for own, saved in zip(self._state, state["lanes"], strict=True):
             for name, tensor in own.items():

@@ -11,6 +11,8 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt._checks import check_int
+from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._identity import difference
 from lightning_dopt._part import as_part
 from lightning_dopt.lightning import Callback, DDPStrategy, LightningModule, Trainer
 from lightning_dopt.local_learning import LocalBlocks, LocalRule
@@ -223,7 +225,7 @@ class LocalLearning(Callback):
             return
         checkpoint[KEY] = {
             "cuts": [block.names[0] for block in self.blocks.blocks[1:]],
-            "rule": repr(self.rule),
+            **stamp(rule=self.rule),
             "heads": self._final if self._final is not None else self._heads_state(trainer),
             "optimizer": take_optimizer_state(checkpoint, self.blocks.heads),
         }
@@ -232,9 +234,9 @@ class LocalLearning(Callback):
         """Restore the heads, and give their state back to the optimizer's. Without such an entry, heads start as they are."""
         if self.blocks is None or Heads.NAME not in pl_module._modules:
             return
-        entry = checkpoint.get(KEY, {})
+        entry = migrated("local learning", checkpoint[KEY]) if checkpoint.get(KEY) else {}
         cuts = [block.names[0] for block in self.blocks.blocks[1:]]
-        if entry and (entry["cuts"], entry["rule"]) != (cuts, repr(self.rule)):
+        if entry and (entry["cuts"] != cuts or difference(entry["identity"]["rule"], self.rule, "rule")):
             raise ValueError(
                 f"{NAME}(rule={self.rule!r}, cuts={cuts}): the checkpoint was saved with rule={entry['rule']}, cuts={entry['cuts']}"
             )

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from lightning_dopt import lowrank
+from lightning_dopt._earlier.formats import FORMAT, migrated
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.lowrank.cross_layer import CrossLinear
 from lightning_dopt.lowrank.method import Method
@@ -115,11 +116,11 @@ class LowRank(Callback):
 
     def state_dict(self) -> dict[str, Any]:
         """The options as plain data, with which ``load`` converts a module."""
-        return {"options": self._options(), "restarted": self._restarted}
+        return {"format": FORMAT, "options": self._options(), "restarted": self._restarted}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """See ``Callback``."""
-        self._restarted = state_dict["restarted"]
+        self._restarted = migrated("low-rank", state_dict)["restarted"]
 
     @staticmethod
     def load(module: LightningModule, path: str | Path) -> LightningModule:

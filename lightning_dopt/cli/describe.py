@@ -49,7 +49,7 @@ def description(asked: Request) -> str:
 
 def _options(function: Callable[..., Plan], arguments: Mapping[str, object]) -> list[str]:
     cost = {p.arg_name: p.description or "" for p in docstring_parser.parse(inspect.getdoc(function) or "").params}
-    signature = inspect.signature(function).parameters
+    signature = {name: p for name, p in inspect.signature(function).parameters.items() if p.kind is not p.VAR_KEYWORD}
     if not signature:
         return ["no options"]
     lines = [f"  {'option':<16} {'value':<24} {'default':<10} meaning"]

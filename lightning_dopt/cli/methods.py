@@ -12,6 +12,7 @@ from torch import nn
 
 from lightning_dopt import plans
 from lightning_dopt._checks import did_you_mean, find
+from lightning_dopt._earlier.table import OPTIONS
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.forecast import Shapes, square_layers
@@ -111,6 +112,8 @@ def chosen(
 def grouped(made: Callable[..., object], group: str, arguments: Sequence[str]) -> list[str]:
     """Move the options of a method or topology to their group: ``--OPTION`` becomes ``--GROUP.OPTION``."""
     own = set(inspect.signature(made).parameters)
+    if "earlier" in own:
+        own |= set(OPTIONS)
     words = names.options(arguments)
     return [
         f"--{group}.{word[2:]}"

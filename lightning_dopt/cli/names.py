@@ -39,6 +39,9 @@ _KINDS: dict[str, type[Part]] = {
 }
 """Base class of the components that each option or key accepts."""
 
+_OF_STRATEGY = ("weights", "gradients")
+"""Keys of codecs only directly under the strategy; topologies and rules of hubs have ``weights``, too."""
+
 STRATEGY = "trainer.strategy"
 """The option of Lightning's command line that accepts short names."""
 
@@ -46,21 +49,27 @@ MODE = "yaml with short names"
 """The ``parser_mode`` of a jsonargparse parser that reads configuration files with short names."""
 
 
-def spelled_out(key: str, value: Any) -> Any:
+def spelled_out(key: str, value: Any, within: str = "") -> Any:
     """Replace short names in a value of a configuration by class paths.
 
     Under the key ``codec`` these are equivalent: ``int8``, ``Int8``, ``{name: int8, block: 64}``, ``{int8: {block: 64}}``,
     ``{class_path: Int8, init_args: {block: 64}}``.
 
+    Args:
+        key: The option.
+        value: Its value.
+        within: The option with the component or strategy that has this one.
+
     Raises:
         BadInputError: an unknown name.
     """
     if isinstance(value, list):
-        return [spelled_out(key, entry) for entry in value]
-    if isinstance(value, (str, dict)) and _known(key):
+        return [spelled_out(key, entry, within) for entry in value]
+    if isinstance(value, (str, dict)) and _known(key) and (key not in _OF_STRATEGY or within == "strategy"):
         value = _with_class_path(key, value)
     if isinstance(value, dict):
-        return {inner: spelled_out(inner, entry) for inner, entry in value.items()}
+        owner = within if key == "init_args" else key
+        return {inner: spelled_out(inner, entry, owner) for inner, entry in value.items()}
     return value
 
 
@@ -85,10 +94,10 @@ def options(words: Sequence[str], within: str = "") -> list[str]:
 
 def _option(word: str) -> str:
     option, equals, value = word.partition("=")
-    key = option.rpartition(".")[2].removeprefix("--")
+    *owners, key = [part for part in option.removeprefix("--").split(".") if part != "init_args"] or [""]
     if not equals or not _known(key):
         return word
-    made = spelled_out(key, get_loader("yaml")(value) if value.startswith(("{", "[")) else value)
+    made = spelled_out(key, get_loader("yaml")(value) if value.startswith(("{", "[")) else value, "".join(owners[-1:]))
     return f"{option}={made if isinstance(made, str) else json.dumps(made)}"
 
 

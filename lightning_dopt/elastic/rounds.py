@@ -8,6 +8,8 @@ from typing import Any, Literal
 
 import torch
 
+from lightning_dopt._earlier.formats import migrated
+from lightning_dopt._identity import identity
 from lightning_dopt.comm.world import Comm, SyncError
 from lightning_dopt.elastic.world import ElasticWorld
 from lightning_dopt.engine import Engine
@@ -39,7 +41,7 @@ class ElasticEngine(Engine):
     @property
     def stamp(self) -> list[int]:
         """Plan (as a checksum) and step, which must be equal on all members of a round."""
-        return [zlib.crc32(repr(self.plan).encode()), self.step]
+        return [zlib.crc32(repr(identity(self.plan)).encode()), self.step]
 
     @property
     def round_begins(self) -> bool:
@@ -113,7 +115,8 @@ class ElasticEngine(Engine):
         Raises:
             ValueError: the state is from a different plan.
         """
-        if state["plan"] != repr(self.plan):
+        state = migrated("engine", state)
+        if self._follow(state) is not None:
             raise ValueError(f"the other workers have a different plan: {state['plan']}, this worker has {self.plan!r}")
         self.step = self.world.step = int(state["step"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):

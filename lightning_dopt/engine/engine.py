@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt import _later
 from lightning_dopt._checks import check_int
+from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt._random import key
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.comm.world import Comm, World
@@ -119,11 +120,18 @@ class Engine(EngineState):
         context = Context(
             world.rank, world.size, self.flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, norm
         )
+        self.buffers = FlatBuffers(buffers or {})
+        self._given, self._defaults = plan, FORMAT
+        self._setting = (context, sync_buffers, offload, f"{name}/" if name else "")
+        self._assemble(plan)
+
+    def _assemble(self, plan: Plan) -> None:
+        """Make everything that runs the plan."""
+        self.plan, world = plan, self.world
+        context, sync_buffers, offload, prefix = self._setting
         self.corrections = [c.bind(context) for c in plan.corrections]
         if any(c.directs for c in plan.corrections):
             self.inner.follow(self.corrections)
-        self.buffers = FlatBuffers(buffers or {})
-        prefix = f"{name}/" if name else ""
         build = self.builder_class(
             plan, world, self.flat, context, self.corrections, self.groups, self.buffers, offload, prefix
         )
@@ -141,6 +149,10 @@ class Engine(EngineState):
         self.checks = self.checks_class(world)
         self._rounds = Rounds(build, self.schedule, self.checks, self.buffers)
         self._buffer_host, self.buffer_runner = build.averaged_buffers() if sync_buffers else (None, None)
+
+    def _replace_plan(self, plan: Plan) -> None:
+        self.close()
+        self._assemble(plan)
 
     def _distance(self, step: int) -> Comm[tuple[float, float]]:
         return sketched_distance(self.flat.lanes, self.world, key(self.plan.seed, step))

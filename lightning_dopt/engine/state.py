@@ -6,8 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_dopt import _later
+from lightning_dopt._earlier import defaults, formats
+from lightning_dopt._identity import difference, parsed
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
+from lightning_dopt.engine import resolved
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
@@ -42,6 +45,14 @@ class EngineState:
     schedule: Due
     half: GradientHalf
     _begun: bool
+    _given: Plan
+    """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
+    _defaults: int
+    """The format of the release with the defaults that :attr:`plan` has."""
+
+    def _replace_plan(self, plan: Plan) -> None:
+        """Make the engine again, for another plan over the same tensors."""
+        raise NotImplementedError
 
     @property
     def all_runners(self) -> list[SyncRunner]:
@@ -58,7 +69,9 @@ class EngineState:
         """
         _later.flush()
         return {
-            "plan": repr(self.plan),
+            **formats.stamp(plan=self.plan),
+            "defaults": self._defaults,
+            "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
             "ends": dict(self.schedule.ends),
@@ -80,28 +93,41 @@ class EngineState:
         return {
             "step": self.step,
             "ends": dict(self.schedule.ends),
+            "defaults": self._defaults,
             "rounds": {r.label: r.rounds for r in self.all_runners},
         }
 
     def load_schedules(self, state: dict[str, Any]) -> None:
         """Continue the schedules of :meth:`schedules`, with anchors taken from the parameters as they are now."""
-        self.step, self.schedule.ends = int(state["step"]), dict(state["ends"])
+        version = state.get("defaults", formats.FORMAT)
+        self._continue_with(defaults.of_format(version, self._given), version)
+        self.step = int(state["step"])
+        self._load_ends(state["ends"])
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
             runner.stale = runner.refers and runner.sync.when.begins > self.step
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue exactly where :meth:`state_dict` was taken.
+        """Continue exactly where :meth:`state_dict` was taken, by this or an earlier version.
+
+        If a default has changed since the run began, or ``transport="auto"`` would choose otherwise now, the run keeps what it
+        began with, and a warning says so.
 
         Raises:
-            ValueError: the state belongs to another plan.
+            ValueError: the state belongs to another plan, or a newer version has written it.
         """
-        if state["plan"] != repr(self.plan):
-            raise ValueError(f"checkpoint was written by another plan: {state['plan']}, this run has {self.plan!r}")
+        state = formats.migrated("engine", state)
+        if (place := self._follow(state)) is not None:
+            raise ValueError(
+                f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
+            )
+        resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
         self.step, self._begun = int(state["step"]), bool(state["begun"])
-        self.schedule.ends = dict(state["ends"])
+        self._load_ends(state["ends"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):
             runner.load_state_dict(saved)
+            if saved["stale"] is None:  # not stored
+                runner.stale = runner.refers and runner.sync.when.begins > self.step
         for correction, tensors in zip(self.corrections, state["corrections"], strict=True):
             for name, tensor in correction.state().items():
                 tensor.copy_(tensors[name])
@@ -114,3 +140,36 @@ class EngineState:
             self.half.late.kept = {
                 name: grad.to(self.half.parameters[name].device, copy=True) for name, grad in late["gradients"].items()
             }
+
+    def _follow(self, state: dict[str, Any]) -> str | None:
+        """Run the plan of a state in the present format. If that is not the given one, return where they differ."""
+        stored = state["identity"]["plan"]
+        plan = defaults.as_begun(stored, state["defaults"], self._given)
+        if plan is None:
+            return difference(stored, defaults.of_format(state["defaults"], self._given), "plan")
+        self._continue_with(plan, state["defaults"])
+        return None
+
+    def _continue_with(self, plan: Plan, version: int) -> None:
+        self._defaults = formats.FORMAT if plan is self._given else version
+        if (plan is self._given) == (self.plan is self._given):
+            return
+        if plan is not self._given and self.world.rank == 0 and _algorithm(plan) != _algorithm(self._given):
+            defaults.say_continues(_algorithm(plan), _algorithm(self._given))
+        self._replace_plan(plan)
+
+    def _load_ends(self, ends: dict[str, int]) -> None:
+        """Restore the ends of rounds. Their keys are texts of schedules, which may differ for equal schedules."""
+        schedules = [runner.sync.when for runner in self.runners]
+        self.schedule.ends = {
+            repr(when): end
+            for text, end in ends.items()
+            for when in schedules
+            if difference(parsed(text), when, "when") is None
+        }
+
+
+def _algorithm(plan: Plan) -> str:
+    """Describe a plan, with the one change of a default that its text does not show."""
+    in_sites = any(sync.topology.site_size is not None for sync in plan)
+    return f"{plan!r}{' with means in two levels' if in_sites else ''}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
@@ -11,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._checks import check_flag, check_float, check_int
+from lightning_dopt._identity import described
 from lightning_dopt._part import Part
 from lightning_dopt.optim import delayed_nesterov
 from lightning_dopt.optim.stale_momentum import StaleMomentum
@@ -262,19 +262,8 @@ class FromOptimizer(Outer):
         self.optimizer = optimizer
 
     def __repr__(self) -> str:
-        return f"FromOptimizer(optimizer={_described(self.optimizer)})"
+        return f"FromOptimizer(optimizer={described(self.optimizer)})"
 
     def build(self, anchors: list[Tensor]) -> Optimizer:
         """See :meth:`Outer.build`."""
         return self.optimizer(anchors)
-
-
-def _described(value: object) -> str:
-    """Return ``repr(value)`` without memory addresses, as checkpoints compare plans by their text."""
-    if isinstance(value, functools.partial):
-        options = [f"{name}={_described(v)}" for name, v in value.keywords.items()]
-        return f"partial({', '.join([*map(_described, (value.func, *value.args)), *options])})"
-    name = getattr(value, "__qualname__", None)
-    if name is None and type(value).__repr__ is object.__repr__:
-        name = type(value).__qualname__
-    return name or repr(value)

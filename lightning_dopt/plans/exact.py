@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import ExactDiffusion, Extra, GradientTracking
 from lightning_dopt.plan import Plan
@@ -11,7 +13,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def exact_diffusion(topology: Topology | None = None, sync_every: int = 1) -> Plan:
+def exact_diffusion(topology: Topology | None = None, sync_every: int = 1, **earlier: Any) -> Plan:
     """Exact Diffusion (NIDS): gossip that is exact on heterogeneous data and sends one message per round.
 
     The first choice for SGD, with or without momentum, on an undirected graph. With Adam use :func:`gradient_tracking`.
@@ -25,7 +27,7 @@ def exact_diffusion(topology: Topology | None = None, sync_every: int = 1) -> Pl
 
     Source: Yuan, Ying, Zhao, Sayed, "Exact Diffusion for Distributed Optimization and Learning", arXiv 1702.05122.
     """
-    return gossip(topology, correction=ExactDiffusion(), sync_every=sync_every)
+    return gossip(topology, correction=ExactDiffusion(**earlier), sync_every=sync_every)
 
 
 @method_options
@@ -43,7 +45,7 @@ def d2(topology: Topology | None = None) -> Plan:
 
 
 @method_options
-def extra(topology: Topology | None = None) -> Plan:
+def extra(topology: Topology | None = None, **earlier: Any) -> Plan:
     """EXTRA: exact gossip that communicates during the forward and backward pass.
 
     Use it instead of :func:`exact_diffusion` to hide communication; it usually needs a smaller learning rate.
@@ -56,7 +58,7 @@ def extra(topology: Topology | None = None) -> Plan:
 
     Source: Shi, Ling, Wu, Yin, "EXTRA", arXiv 1404.6264.
     """
-    return gossip(topology, correction=Extra())
+    return gossip(topology, correction=Extra(**earlier))
 
 
 @method_options

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from lightning_dopt._checks import check_flag, check_float
 from lightning_dopt.corrections import GradientTracking, MixedMomentum, QuasiGlobalMomentum
 from lightning_dopt.outer import HeavyBall
@@ -58,7 +60,7 @@ def decentlam(topology: Topology | None = None, momentum: float = 0.9) -> Plan:
 
 
 @method_options
-def qg_dsgdm(topology: Topology | None = None, mu: float = 0.9) -> Plan:
+def qg_dsgdm(topology: Topology | None = None, mu: float = 0.9, **earlier: Any) -> Plan:
     """QG-DSGDm: gossip with quasi-global momentum, which is computed from the change of the weights after averaging.
 
     Use it on heterogeneous data with ``SGD(momentum=...)`` as the inner optimizer. It sends no extra messages.
@@ -73,4 +75,4 @@ def qg_dsgdm(topology: Topology | None = None, mu: float = 0.9) -> Plan:
     Source: Lin et al., "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on Heterogeneous Data",
     arXiv 2102.04761.
     """
-    return gossip(topology, correction=QuasiGlobalMomentum(mu))
+    return gossip(topology, correction=QuasiGlobalMomentum(mu, **earlier))

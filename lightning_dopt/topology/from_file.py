@@ -40,6 +40,9 @@ class FromFile(Wrapper):
             raise ValueError(f"FromFile(path={self.path!r}): {error}") from None
         self.directed = self.topology.directed
 
+    def _identity(self) -> dict[str, object]:
+        return {"content": self.topology}
+
     def row(self, n: int, rank: int, step: int = 0) -> dict[int, float]:
         """The row of the graph or matrix in the file."""
         return self.topology.row(n, rank, step)

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._earlier.formats import FORMAT, migrated
 from lightning_dopt._random import key
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
@@ -157,12 +158,12 @@ class UpdateLog:
             }
             for part in self._parts
         ]
-        return {"parts": parts, "start": self.start, "end": self.end}
+        return {"format": FORMAT, "parts": parts, "start": self.start, "end": self.end}
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> UpdateLog:
         """The log that :meth:`state_dict` has returned, or that of a checkpoint of the run."""
-        state = state.get(KEY, {"updates": state})["updates"]
+        state = migrated("zeroth-order", state.get(KEY, {"updates": state})["updates"])
         log = cls()
         log.start, log.end = state["start"], state["end"]
         for saved in state["parts"]:

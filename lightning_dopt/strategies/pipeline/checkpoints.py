@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.heads import give_optimizer_state, take_optimizer_state
@@ -138,7 +139,7 @@ class PipelineCheckpoints:
         fitting = s.lightning_module is not None and s.lightning_module.trainer.state.fn == TrainerFn.FITTING
         if not fitting or pointer is None:
             return main
-        if pointer["layout"] != s.layout:
+        if not self._has_layout(pointer["layout"]):
             self._warn(path, f"was written by {pointer['layout']}, this run has {s.layout}")
             return main
         mine, absent = s.store.read_own(found, str(pointer["ranks"]))
@@ -152,6 +153,12 @@ class PipelineCheckpoints:
             main["optimizer_states"] = mine["replica"]["optimizer_states"]
         self.resume.load_state(mine["resume"], main)
         return main
+
+    def _has_layout(self, stored: str) -> bool:
+        """Whether a stored layout has these ranks and this plan. The engine compares the plan as data."""
+        s = self.strategy
+        ranks, _, plan = stored.partition(", ")
+        return ranks == s.layout.partition(", ")[0] and (not plan or (s.plan is not None and is_text_of(plan, s.plan)))
 
     def restore(self) -> None:
         """Restore the pipeline's state that :meth:`load` has read, if any."""

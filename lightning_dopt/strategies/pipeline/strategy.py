@@ -40,6 +40,7 @@ from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica import start
 from lightning_dopt.strategies.replica.meter import log_ledger
+from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.resume import _private_loops as loops
 
 
@@ -299,6 +300,8 @@ class PipelineStrategy(PipelineEvaluation):
         with self._answers("comparison of loaders"):
             start.refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
         self._checkpoints.resume.on_train_start(self._trainer)
+        if self.plan is not None:
+            warn_of_few_rounds(self.plan, self._trainer)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a batch forward and backward through all stages. Returns its loss with the gradients of this rank's stages."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica.agreement import Agreement
@@ -246,7 +247,7 @@ class ReplicaCheckpoints:
             return
         assert engine is not None
         with replica_files.same_format(self._restored_from, {}):
-            if state["engine"]["plan"] == repr(self.strategy.plan):  # otherwise the engine raises a better error
+            if is_text_of(state["engine"]["plan"], self.strategy.plan):  # otherwise the engine raises a better error
                 self._check_buffers(state["averages_buffers"], engine.buffer_runner is not None)
             engine.load_state_dict(state["engine"])
             if self.strategy.pacer is not None and state.get("pace") is not None:

@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._identity import difference
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import LightningModule, Trainer
@@ -108,7 +110,7 @@ class Pacer:
     def state_dict(self) -> dict[str, Any]:
         """The state in the middle of a round."""
         turns = self._turns.state_dict()
-        return {"pace": repr(self.pace), "round_steps": self.round_steps, "taken": self.taken, "turns": turns}
+        return {**stamp(pace=self.pace), "round_steps": self.round_steps, "taken": self.taken, "turns": turns}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue where :meth:`state_dict` was taken; the time of the round's first part is lost.
@@ -116,7 +118,8 @@ class Pacer:
         Raises:
             ValueError: the state was saved with another pace.
         """
-        if state["pace"] != repr(self.pace):
+        state = migrated("pace", state)
+        if difference(state["identity"]["pace"], self.pace, "pace"):
             raise ValueError(f"pace={self.pace!r}: the checkpoint was written with {state['pace']}")
         self.round_steps, self.taken = int(state["round_steps"]), int(state["taken"])
         self._turns.load_state_dict(state["turns"])

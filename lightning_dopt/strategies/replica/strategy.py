@@ -244,8 +244,10 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.leave_out:
             start.check_late_steps(self.leave_out, module, trainer)
         check_two_passes(self.engine, module, trainer)
-        start.check_training(self.plan, self._index.optimizers, trainer)
         self._checkpoints.begin()
+        start.check_training(
+            self.engine.plan, self._index.optimizers, trainer
+        )  # a resumed run keeps the plan it began with
         early = self._exchange_now if self.in_step and self.engine.together else None
         late = self.plan.overlaps or self.leave_out > 0
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)

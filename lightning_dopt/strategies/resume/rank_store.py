@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.lightning import CheckpointIO, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.resume import replica_files, whole_files
 from lightning_dopt.strategies.resume.disks import Disks, Ranks, first_line
@@ -309,7 +310,7 @@ class RankStore:
 
 def stamped(state: State, tag: str) -> State:
     """The contents of a rank's file, with the name of its save and its format."""
-    return {**state, STAMP: {"save": tag, "format": replica_files.FORMAT}}
+    return {**state, STAMP: {"save": tag, "format": FORMAT}}
 
 
 def _unstamped(state: State, tag: str, file: str) -> State:

@@ -20,6 +20,7 @@ from typing import Any
 import fsspec
 import torch
 
+from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.lightning import CheckpointIO
 from lightning_dopt.strategies.resume import whole_files
 
@@ -27,8 +28,6 @@ _SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
 _RUN = 5  # the first digits are equal for all saves of a run
 KEY = "lightning_dopt"
 """Entry of the main checkpoint that points to the replicas' files."""
-FORMAT = 1
-"""Format of this entry and of the replicas' files; increased when older versions cannot read new checkpoints."""
 
 
 def new_run() -> str:

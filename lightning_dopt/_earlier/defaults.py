@@ -1,0 +1,68 @@
+"""Components as an earlier release made them from the same call, so that a resumed run keeps the algorithm it began with."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from typing import Any, TypeVar
+
+from lightning_dopt._earlier import formats, table
+from lightning_dopt._earlier.lookup import resolve
+from lightning_dopt._identity import difference, parsed
+from lightning_dopt._part import Part
+
+T = TypeVar("T")
+
+
+def of_format(version: int, value: T) -> T:
+    """Return a component with the defaults of the release that wrote a format; the same object if none has changed."""
+    return _of_format_0(value) if version == 0 else value  # type: ignore[no-any-return]
+
+
+def _of_format_0(value: Any) -> Any:
+    if isinstance(value, list):
+        entries = [_of_format_0(entry) for entry in value]
+        return value if all(a is b for a, b in zip(entries, value, strict=True)) else entries
+    if not isinstance(value, Part):
+        return value
+    inner = {name: (argument, _of_format_0(argument)) for name, argument in value.arguments().items()}
+    changes = {name: earlier for name, (present, earlier) in inner.items() if earlier is not present}
+    if isinstance(value, resolve("plan:Sync")) and value._feedback_added:
+        changes |= {"codec": value.codec.codec, "_feedback_added": False}
+    if isinstance(value, tuple(map(resolve, table.OPTIONS["kappa"].owners[:2]))) and value._removed is None:
+        changes["_removed"] = {"kappa": table.OPTIONS["kappa"].default}
+    if isinstance(value, resolve("asynchronous:OnArrival")) and value.slack:
+        changes["slack"] = 0.0
+    if isinstance(value, resolve("corrections:QuasiGlobalMomentum")) and value._removed is None:
+        changes["_removed"] = {}  # accepts Adam
+    if isinstance(value, resolve("topology:Hierarchical")) and value.site_size is not None:
+        changes |= {"site_size": None, "complete": False}  # the mean had one level
+    if not changes:
+        return value
+    changed = copy.copy(value)
+    vars(changed).update(changes)
+    return changed
+
+
+def as_begun(stored: Any, version: int, component: T) -> T | None:
+    """Return the component that a stored run had, if this call made it; ``None`` if the run had another one.
+
+    Args:
+        stored: Its identity.
+        version: The format of the release in which the run began.
+        component: As this run has made it.
+    """
+    for candidate in (of_format(version, component), component):
+        if difference(stored, candidate, "it") is None:
+            return candidate
+    return None
+
+
+def is_text_of(text: str, plan: Part) -> bool:
+    """Return whether the text of a plan, in any format, describes this plan or what the same call made in format 0."""
+    return any(as_begun(stored, 0, plan) is not None for stored in (parsed(text), formats.plan_of_format_0(text)))
+
+
+def say_continues(begun: object, new: object) -> None:
+    """Tell the user that a resumed run differs from a new one with the same options."""
+    warnings.warn(f"the resumed run continues as it began, with {begun}; a new run would use {new}", stacklevel=2)

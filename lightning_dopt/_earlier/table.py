@@ -1,0 +1,202 @@
+"""The table of earlier names. Paths are relative to ``lightning_dopt``; ``module:name`` is something in a module.
+
+``python -m tests.releases upgrading`` writes the page "Upgrading" from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+_CORRECTIONS = """ascend base clip control_variate controlled coordinate_clip download exact_diffusion extra extragradient
+gradient_tracking langevin local_tracking loss_weights masks mixed_momentum moving_average prox prox_skip proximal quasi_global
+restart robust_tracking rounds sam scaffold stiefel"""
+
+MODULES: dict[str, str | None] = {
+    "adaptive": "outer.adaptive",
+    "adversarial": "recipes.adversarial",
+    "asynchronous.hub_desk": "asynchronous.real_time_hub",
+    "client_errors": "federated.client_errors",
+    "closed_form": "forecast.closed_form",
+    "comm.elastic": "elastic.world",
+    "data.routing": None,
+    "exchange": "engine.channel",
+    "fragments": "what",
+    "local": "corrections",
+    **{f"local.{name}": f"corrections.{name}" for name in _CORRECTIONS.split()},
+    "lowrank.peers": "lowrank.cola_sltrain",
+    "personal": "federated.personal",
+    "show": None,
+    "stability": "outer.stability",
+    "strategies.async_gossip": "strategies.asynchronous.gossip",
+    "strategies.async_local": "strategies.asynchronous.local",
+    "strategies.elastic_diloco": "strategies.elastic.diloco",
+    "workers": "elastic.workers",
+}
+"""Modules that have moved; ``None``: it has only the names that :data:`NAMES` gives it."""
+
+
+class Name(NamedTuple):
+    """An earlier name of a class, function or type."""
+
+    name: str
+    modules: tuple[str, ...]
+    """The modules that had it."""
+    target: str
+    advice: str = ""
+    """Replacement of something that only ``removed`` still has."""
+
+
+NAMES = [
+    Name("HubDesk", ("asynchronous", "asynchronous.hub_desk"), "asynchronous:RealTimeHub"),
+    Name("train", ("cli",), "cli.training:train"),
+    Name("Median", ("combine.mixing",), "combine:Median"),
+    Name("Talk", ("comm", "comm.world"), "comm:Comm"),
+    Name("worker_of", ("data", "data.module"), "data:replica_of"),
+    Name("worker_sampler", ("data", "data.module"), "data:rank_sampler"),
+    Name("Note", ("pipeline.links",), "pipeline.links:MessageInfo"),
+    Name("Context", ("local", "local.base"), "_earlier.removed.corrections:Context", "corrections.Context"),
+    Name(
+        "DadaoConstants",
+        ("asynchronous", "asynchronous.dadao"),
+        "_earlier.removed.dadao:DadaoConstants",
+        "Dadao.of(...) and Dadao.rate(...)",
+    ),
+    Name(
+        "kmeans_routes", ("data", "data.routing"), "_earlier.removed.functions:kmeans_routes", "sklearn.cluster.KMeans"
+    ),
+    Name("shapes_of", ("show",), "_earlier.removed.functions:shapes_of", "the shapes of model.named_parameters()"),
+]
+
+METHODS = [
+    ("combine.base:Combine", "talk", "communicate"),
+    ("compress.memory.base:Memory", "localise", "unwrap"),
+    ("topology.base:Topology", "speaks", "contributes"),
+    ("engine.engine:Engine", "meets", "waits_for_all"),
+    ("comm.simulated:SimulatedWorld", "die", "fail"),
+    ("asynchronous.edges:Matchings", "neighbours", "neighbors"),
+]
+"""Class, earlier and present name. A subclass may call and override either."""
+
+ATTRIBUTES = [
+    ("plan:Sync", "peers", "topology"),
+    ("engine.channel:RoundWire", "peers", "topology"),
+    ("engine.channel:Channel", "allocation", "encoder.allocation"),
+    ("engine.channel:Channel", "packing", "encoder.packing"),
+    ("engine.channel:Channel", "message_bytes", "encoder.nbytes"),
+    ("engine.channel:Channel", "memory_state", "state.memory"),
+    ("engine.channel:Channel", "codec_state", "state.codec"),
+    ("engine.channel:Channel", "combine_state", "state.combine"),
+    ("comm.simulated:SimulatedWorld", "hub", "network"),
+    ("topology.from_file:FromFile", "_inner", "topology"),
+]
+"""Class, earlier name and present path. Pickles are renamed, too."""
+
+KEYWORDS = [
+    ("combine.base:Combine.exchanges", "peers", "topology"),
+    ("combine.base:Combine.state", "peers", "topology"),
+    ("comm:lockstep", "talks", "comms"),
+    ("comm.simulated:SimulatedWorld.__init__", "hub", "network"),
+    ("comm.world:World.run", "talk", "comm"),
+    ("corrections.base:BoundCorrection.on_round", "speaks", "contributes"),
+    ("engine.engine:Engine.run", "talk", "comm"),
+    *((f"pipeline.links:Link.{name}", "note", "info") for name in ("decode", "encode", "message", "payload_bytes")),
+]
+"""Function or method, earlier and present keyword. It holds for the package's subclasses, too."""
+
+
+class Option(NamedTuple):
+    """An option that configuration files may hold; ``options`` accepts it."""
+
+    name: str
+    owners: tuple[str, ...]
+    advice: str
+    default: float | None = None
+
+
+OPTIONS = {
+    option.name: option
+    for option in (
+        Option("peers", ("plan:Sync",), "topology"),
+        Option(
+            "kappa",
+            ("corrections:ExactDiffusion", "corrections:Extra", "plans:exact_diffusion", "plans:extra"),
+            "no kappa: without it steps are corrected, not gradients, which suits every optimizer",
+            1.0,
+        ),
+        Option(
+            "nu",
+            ("corrections:QuasiGlobalMomentum", "plans:qg_dsgdm"),
+            "no nu with SGD, GradientTracking with Adam: the variant for Adam, which nu selects, did not converge in tests",
+            0.999,
+        ),
+    )
+}
+
+
+class Positions(NamedTuple):
+    """Parameters that an earlier release took by position."""
+
+    function: str
+    start: int
+    """Number of leading parameters that have kept their position, without ``self``."""
+    names: tuple[str, ...]
+    """The earlier parameters from there on."""
+    is_earlier: Callable[[tuple[object, ...]], bool] | None = None
+    """If the present signature uses the same positions: tells by the values from ``start`` on that a call is an earlier one."""
+
+
+_FIRST = ("evaluate", "buffers", "measure_every", "link", "link_step_seconds", "timeout")
+_LAST = ("process_group_backend", "start_method")
+_REPLICA = (*_FIRST, *_LAST)
+_LIGHTNING = ("accelerator", "parallel_devices", "cluster_environment", "checkpoint_io", "precision_plugin")
+_ELASTIC = ("workers", "worker", "lighthouse", "min_workers", "on_missed_round", "joiner_optimizer", "start_timeout")
+
+POSITIONS = [
+    Positions("strategies:CompressedDDPStrategy", 1, _REPLICA),
+    Positions("strategies:DiLoCoStrategy", 6, _REPLICA, lambda values: isinstance(values[0], str)),
+    Positions("strategies:DSOBAStrategy", 9, _REPLICA),
+    Positions("strategies:ElasticDiLoCoStrategy", 5, (*_ELASTIC, "evaluate", "buffers", "timeout")),
+    Positions("strategies:GossipStrategy", 6, (*_FIRST, "on_lost_peer", "patience", "rest", *_LAST)),
+    Positions("strategies:LocalSGDStrategy", 1, _REPLICA),
+    Positions("strategies:LoFiStrategy", 0, _REPLICA),
+    Positions(
+        "strategies:PipelineStrategy",
+        12,
+        ("outputs", "whole_at_end", "seed", "timeout", *_LAST, *_LIGHTNING),
+        lambda values: values[0] in ("all", "last"),
+    ),
+    Positions(
+        "strategies:ShardedStrategy",
+        7,
+        ("save_distributed_checkpoint", "timeout", "process_group_backend"),
+        lambda values: isinstance(values[0], bool),
+    ),
+    Positions("strategies:SparkleStrategy", 12, _REPLICA),
+    Positions("corrections:ExactDiffusion", 0, ("kappa",)),
+    Positions("corrections:Extra", 0, ("kappa",)),
+    Positions("corrections:QuasiGlobalMomentum", 1, ("nu",)),
+    Positions(
+        "plans:exact_diffusion", 1, ("kappa", "sync_every"), lambda values: len(values) > 1 or type(values[0]) is float
+    ),
+    Positions("plans:extra", 1, ("kappa",)),
+    Positions("plans:qg_dsgdm", 2, ("nu",)),
+]
+
+OVERRIDES = [
+    ("asynchronous.hub_rules:HubWhen", "delay", ("gathered", "alive", "phase"), ("gathered", "alive")),
+    ("schedules:ByBytes", "length", ("lr", "step", "share"), ("share",)),
+    ("schedules:QSR", "length", ("lr", "step", "share"), ("lr", "step")),
+]
+"""Class, method, its present parameters, and the fewer that it had. An override with the fewer is called with those."""
+
+GAINED_ATTRIBUTES = [
+    *(f"schedules:{name}" for name in ("After", "Bernoulli", "ByBytes", "Either", "Every", "QSR", "Until")),
+    *(f"compress:{name}" for name in ("BlockTopK", "DCTTopK", "EF21", "LowRank", "Sign")),
+    "asynchronous:Count",
+    "asynchronous:OnArrival",
+    "topology:Hierarchical",
+    "topology:RandomGroups",
+    "what:Gradients",
+]
+"""Components with attributes that earlier pickles lack; the constructor computes them."""
