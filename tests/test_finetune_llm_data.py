@@ -106,6 +106,7 @@ def test_input_and_system_join_the_prompt(tmp_path: Path) -> None:
         ("a.csv", CSV + 'a,"b\nc,d\n', "line 6: a quote is not closed"),
         ("a.csv", "x;y\n1;2\n", "line 1: the columns are 'x', 'y'"),
         ("a.csv", "text,Text\n1,2\n", "line 1: two columns are named 'text'"),
+        ("a.txt", "a\n\0\0", "line 2: has a NUL character"),
         ("a.parquet", "no table", "cannot be read as parquet"),
     ],
     ids=lambda value: value if isinstance(value, str) and value.startswith("a.") else "",
@@ -120,6 +121,8 @@ def test_a_folder_without_hidden_files_notes_and_its_test_split(tmp_path: Path) 
         write(tmp_path / name, PLAIN)
     for name in ("._train-1.jsonl", ".git/a.json", "__MACOSX/b.jsonl", "README.md", "picture.png"):
         write(tmp_path / name, b"\xff\0")
+    with pytest.raises(ValueError, match=r"validation.csv: has no text and no chat"):
+        TextData(str(write(tmp_path / ".git/validation.csv", "text\n")))
     with pytest.warns(UserWarning, match="left out") as warned:
         data = TextData(str(tmp_path))
     assert [Path(str(w.message).rpartition(" ")[2]).name for w in warned] == ["picture.png", "test.jsonl"]
@@ -171,10 +174,11 @@ def test_packing_predicts_every_token_once(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_chats_that_are_cut_or_left_out_are_named() -> None:
-    chats = {"a": turns("q", "x" * 40), "b": turns("q" * 40, "x"), "c": turns("q", ""), "d": turns("q", "x")}
+    chats = {"a": turns("q", "x" * 40), "b": turns("q" * 40, "x"), "c": turns("q", ""), "d": turns("", "x")}
+    chats["e"] = turns("q", "x")
     with pytest.warns(UserWarning, match=r"^1 chat") as warned:
         examples = tokenize([(place, Chat(chat)) for place, chat in chats.items()], tokenizer(), 24, "")
-    assert [str(w.message)[-1] for w in warned] == ["a", "b", "c"]
+    assert [str(w.message)[-1] for w in warned] == ["a", "b", "c", "d"]
     assert examples.targets.tolist() == [5, 2] == [int((examples[k][1] != IGNORED).sum()) for k in range(2)]
     with pytest.raises(ValueError, match=r"^file: has nothing to train on; 1 chat.*--data.context"):
         tokenize([("b", Chat(chats["b"]))], tokenizer(), 24, "file")

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_float, check_int
 from lightning_dopt.data import PartitionSampler
-from lightning_dopt.lightning import LightningDataModule, rank_zero_info
+from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.resume.rank_files import RankFiles
 
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
@@ -89,10 +89,18 @@ class TextData(LightningDataModule):
                 raise InputError(
                     f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on"
                 )
-        for file in (*self._files, *self._val_files):  # most mistakes show here, before other ranks wait for this one
-            next(self._records([file]), None)
+        for chosen in filter(None, (self._files, self._val_files)):
+            self._look_into(chosen)
         self.tokens_per_example = 1.0
         """The mean number of tokens with a loss in the training examples of all ranks."""
+
+    def _look_into(self, chosen: list[Path]) -> None:
+        """Read the first record of each file: most mistakes show there, before other ranks wait for this one."""
+        empty = [file for file in chosen if next(self._records([file]), None) is None]
+        if len(empty) == len(chosen):
+            raise InputError(f"{empty[0]}: has no text and no chat")
+        if empty:
+            rank_zero_warn(f"{len(empty)} file(s) have no text and no chat, such as {empty[0]}")
 
     def _records(self, chosen: list[Path]) -> Iterator[tuple[str, Record]]:
         for file in chosen:

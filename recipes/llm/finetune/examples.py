@@ -131,6 +131,9 @@ class _Maker:
         if not any(map(is_answer, chat.messages)):
             self._note("without an answer are left out", place)
             return
+        if any(message["role"] == "user" and not message["content"] for message in chat.messages):
+            self._note("with an empty prompt are left out", place)
+            return
         try:
             ids, trained = self.chat_tokens(chat)
         except (TemplateError, TypeError, ValueError) as error:

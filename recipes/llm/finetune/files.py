@@ -40,7 +40,7 @@ _MARKS = {
 }
 _NOTES = re.compile(r"(readme|license|licence|notice|dataset_infos?)(\.|$)", re.IGNORECASE)
 _SPLITS = {"train": "train|training", "val": "val|valid|validation|dev|eval", "test": "test"}
-_UNDECODED = re.compile("[\udc80-\udcff\0]")
+_UNDECODED = re.compile("[\udc80-\udcff]")
 _KNOWN = f"{', '.join(FORMATS)}, also with {', '.join(_COMPRESSED)}"
 
 
@@ -122,6 +122,8 @@ def lines(file: Path, encoding: str | None) -> Iterator[str]:
             encoding = _encoding(binary.read(64), encoding)
         with opener(file, "rt", encoding=encoding, errors="surrogateescape") as text:
             for number, line in enumerate(text, 1):
+                if "\0" in line:
+                    raise InputError(f"{file}, line {number}: has a NUL character; is it a binary or damaged file?")
                 if _UNDECODED.search(line):
                     raise InputError(
                         f"{file}, line {number}: not {encoding.upper()} text; save the file as UTF-8, or name its "

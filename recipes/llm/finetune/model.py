@@ -18,6 +18,7 @@ from lightning_dopt import export
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_info
+from lightning_dopt.pipeline.families import family_of
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 
 from ...sites import InputError, gather
@@ -39,7 +40,8 @@ class CausalLM(LightningModule):
     Args:
         name: A model on the hub, or a folder that ``save_pretrained`` has written.
         lora: The rank of LoRA adapters in all linear layers of the blocks; 0 trains all weights.
-        lr: The highest learning rate of AdamW; ``None`` means 1e-4, and 1e-3 with LoRA.
+        lr: The highest learning rate of AdamW; ``None`` means 1e-4, or 1e-3 with LoRA; a hundredth of that for SGD
+            under a strategy without gradients.
         warmup: The share of the steps in which the learning rate rises; it then falls linearly to 0.
         weight_decay: Of matrices.
         dtype: Of the pretrained weights; ``"bfloat16"`` halves their memory and needs LoRA, whose weights stay float32.
@@ -70,8 +72,7 @@ class CausalLM(LightningModule):
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
-        default = 1e-3 if lora else 1e-4
-        self.lr = default if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
+        self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
         self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
         self.weights_dtype = check_choice(owner, "dtype", dtype, ("float32", "bfloat16"))
@@ -105,12 +106,28 @@ class CausalLM(LightningModule):
             return
         if not isinstance(self.trainer.datamodule, TextData):  # type: ignore[attr-defined]
             raise InputError(f"{type(self).__name__} trains on the data module TextData")
+        self._check_pipeline()
         first, *others = gather(self.trainer, self._run())
         for rank, other in enumerate(others, 1):
             if difference := _difference(other, first):
                 raise InputError(
                     f"rank {rank} has {difference} as on rank 0: give all ranks the same model and options"
                 )
+
+    def _check_pipeline(self) -> None:
+        strategy = self.trainer.strategy
+        if not isinstance(strategy, PipelineStrategy):
+            return
+        if family_of(self.model) is None:
+            raise InputError(
+                f"a pipeline cannot cut {type(self.model).__name__}: take a Llama model or --trainer.strategy sharded, or say "
+                "where its blocks are with lightning_dopt.pipeline.register_family"
+            )
+        if self._data.batch_size < strategy.num_microbatches:
+            raise InputError(
+                f"--data.batch_size={self._data.batch_size}: must be at least the pipeline's num_microbatches, "
+                f"{strategy.num_microbatches}"
+            )
 
     # ------------------------------------------------------------------ steps
 
@@ -145,8 +162,13 @@ class CausalLM(LightningModule):
             {"params": [p for p in trained if p.dim() > 1], "weight_decay": self.weight_decay},
             {"params": [p for p in trained if p.dim() <= 1], "weight_decay": 0.0},
         ]
-        kind = torch.optim.SGD if isinstance(self.trainer.strategy, ZerothOrderStrategy) else torch.optim.AdamW
-        optimizer = kind([group for group in groups if group["params"]], lr=self.lr)
+        groups = [group for group in groups if group["params"]]
+        usual = 1e-3 if self.lora else 1e-4
+        optimizer: torch.optim.Optimizer
+        if isinstance(self.trainer.strategy, ZerothOrderStrategy):
+            optimizer = torch.optim.SGD(groups, lr=self.lr or usual / 100)
+        else:
+            optimizer = torch.optim.AdamW(groups, lr=self.lr or usual)
         factor = partial(_lr_factor, steps=self.trainer.estimated_stepping_batches, warmup=self.warmup)
         # A function, unlike another callable, is not saved: a run that is extended takes the new number of steps.
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factor(step))
@@ -242,6 +264,10 @@ def _load(name: str, lora: int, dtype: str) -> tuple[Any, Any]:
         raise
     except Exception as error:  # of the hub, safetensors or the model's own code
         raise InputError(f"--model.name={name}: cannot load a causal language model: {first_line(error)}") from error
+    if type(model.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(
+        model.config, "is_decoder", False
+    ):
+        raise InputError(f"--model.name={name}: is no causal language model: it would see the tokens that it predicts")
     if tokenizer.eos_token_id is None or not tokenizer("a", add_special_tokens=False)["input_ids"]:
         raise InputError(f"--model.name={name}: has no tokenizer with a token for the end of a text")
     return model, tokenizer
@@ -260,7 +286,7 @@ def _difference(run: dict[str, Any], other: dict[str, Any]) -> str:
     """Say how a run differs from another; folders with equal weights may have different names."""
     for name, value in run["options"].items():
         if value != other["options"][name]:
-            return f"--model.{name} {value}, not {other['options'][name]}"
+            return f"--model.{name} {value}, not {other['options'][name]}".replace("None", "at its default")
     if run["pretrained"] != other["pretrained"]:
         same_name = run["name"] == other["name"]
         return f"other weights in {run['name']}" if same_name else f"--model.name {run['name']}, not {other['name']}"
