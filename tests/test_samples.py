@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lightning_dopt.engine.equal import digests
 from lightning_dopt.slots import FlatTensors
-from lightning_dopt.strategies.replica.samples import HostSample, LaneSample, digests
+from lightning_dopt.strategies.replica.samples import HostSample, LaneSample
 
 
 def test_every_element_counts() -> None:

@@ -18,8 +18,10 @@ from lightning_dopt.asynchronous.a2cid2 import Acid
 from lightning_dopt.asynchronous.edges import Matchings
 from lightning_dopt.asynchronous.pair_exchange import PairExchange
 from lightning_dopt.asynchronous.pairwise import Averaging, PairRule, PairState
+from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError
+from lightning_dopt.engine import equal
 from lightning_dopt.slots import FlatTensors, Lane
 from lightning_dopt.topology.base import Topology
 
@@ -142,7 +144,7 @@ class AsyncGossip:
         if not self._started:
             for lane in self.flat.lanes:
                 start = lane.live.to("cpu", copy=True)
-                self._collective(lambda start=start: dist.broadcast(start, 0, group=self._exchange.group))  # type: ignore[misc]
+                self._collective(lambda start=start: equal.share([start], 0, self._exchange.group))  # type: ignore[misc]
                 lane.live.copy_(start)
             self._states = [self.rule.begin(_vector(lane), time) for lane in self.flat.lanes]
         self._started = True
@@ -208,6 +210,7 @@ class AsyncGossip:
         for k, (lane, state) in enumerate(zip(self.flat.lanes, self._states, strict=True)):
             mean = state.x.clone()
             self._collective(lambda mean=mean: dist.all_reduce(mean, group=self._exchange.group))  # type: ignore[misc]
+            outside.count_all_reduce(mean.nbytes)
             mean /= dist.get_world_size()
             spread += (state.x - mean).square().sum(dtype=torch.float64)
             self._states[k] = self.rule.replace(state, mean)

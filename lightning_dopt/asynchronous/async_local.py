@@ -23,6 +23,7 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.engine import equal
 from lightning_dopt.pace import LocalSteps
 from lightning_dopt.slots import FlatTensors
 
@@ -126,9 +127,11 @@ class AsyncLocal:
             answers = [self.desk.first(j) for j in range(self.size)]
             plan.copy_(torch.tensor([answers[0].version, answers[0].done, *(a.steps for a in answers)]))
             self._base = [t.clone() for t in answers[0].reference]
+        else:  # mostly the reference already, which then need not be sent
+            for vector, lane in zip(self._base, self.flat.lanes, strict=True):
+                vector.copy_(lane.live)
         self._together(lambda: dist.broadcast(plan, HUB, group=self._all))
-        for vector in self._base:
-            self._together(lambda vector=vector: dist.broadcast(vector, HUB, group=self._all))  # type: ignore[misc]
+        self._together(lambda: equal.share(self._base, HUB, self._all))
         self.started = self.running = True
         self._continue_from(Answer(self._base, int(plan[0]), int(plan[2 + self.rank]), bool(plan[1])))
         if self.desk is not None:

@@ -6,7 +6,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from lightning_dopt.comm.outside import Tally
 from lightning_dopt.comm.waits import Waits
+
+_OUTSIDE = "(outside)"
+"""Entry of a saved ledger with the bytes outside the plan; no sync has this label."""
 
 
 @dataclass
@@ -36,6 +40,8 @@ class Ledger:
     """How often, since then, the latency of a link has passed while payload traveled: ``2 (n-1)`` times in a ring all-reduce."""
     _spans: list[tuple[str, Any, Any]] = field(default_factory=list, repr=False, compare=False)
     waits: Waits = field(default_factory=Waits, repr=False, compare=False)
+    outside: Tally | None = field(default=None, repr=False, compare=False)
+    """What the strategy sends outside the plan; ``None`` without a strategy."""
 
     def entry(self, label: str) -> Entry:
         """Return the counters of one sync; they are created on first use."""
@@ -84,6 +90,11 @@ class Ledger:
         return sum(e.overhead for e in self.entries.values())
 
     @property
+    def total(self) -> int:
+        """All bytes that this package has sent on this rank, without the headers of the network."""
+        return self.bytes + self.overhead + (self.outside.bytes if self.outside is not None else 0)
+
+    @property
     def stall_s(self) -> float:
         """Seconds that this rank has waited, over all syncs. Measured on the accelerator where the process itself does
         not block."""
@@ -93,11 +104,16 @@ class Ledger:
     def state_dict(self) -> dict[str, dict[str, int | float]]:
         """Return the counters as plain numbers for a checkpoint."""
         self._collect()
-        return {label: dict(vars(e)) for label, e in self.entries.items()}
+        state = {label: dict(vars(e)) for label, e in self.entries.items()}
+        if self.outside is not None:
+            state[_OUTSIDE] = {"overhead": self.outside.bytes, "fit": self.outside.fit}
+        return state
 
     def load_state_dict(self, state: dict[str, dict[str, int | float]]) -> None:
         """Restore saved counters."""
-        self.entries = {label: Entry(**values) for label, values in state.items()}  # type: ignore[arg-type]
+        self.entries = {label: Entry(**values) for label, values in state.items() if label != _OUTSIDE}  # type: ignore[arg-type]
+        if self.outside is not None and _OUTSIDE in state:
+            self.outside.continues(int(state[_OUTSIDE]["fit"]), int(state[_OUTSIDE]["overhead"]))
 
 
 def all_reduce_bytes(nbytes: int, size: int) -> int:

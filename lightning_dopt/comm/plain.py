@@ -16,6 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt.comm import outside
+
 T = TypeVar("T")
 
 _LARGE = 1 << 20
@@ -78,6 +80,7 @@ def broadcast(value: T, source: int, group: dist.ProcessGroup | None = None) -> 
     dist.broadcast(size, source, group=group)
     box = data.to(device) if mine else torch.empty(int(size), dtype=torch.uint8, device=device)
     dist.broadcast(box, source, group=group)
+    outside.count_broadcast(box.nbytes + size.nbytes, source, group)
     return value if mine else unpack(box.cpu())
 
 
@@ -95,6 +98,8 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
     box[: data.numel()] = data.to(device)
     boxes = [torch.empty_like(box) for _ in sizes]
     dist.all_gather(boxes, box, group=group)
+    outside.count_all_reduce(sizes.nbytes, group)
+    outside.count_all_gather(box.nbytes, group)
     return [unpack(other[:size].cpu()) for other, size in zip(boxes, sizes.tolist(), strict=True)]
 
 
@@ -104,6 +109,7 @@ def send(value: Any, target: int) -> None:
     data = pack(value).to(device)
     dist.send(torch.tensor([data.numel()], device=device), target)
     dist.send(data, target)
+    outside.count(data.nbytes + 8)
 
 
 def receive(source: int) -> Any:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 
 import torch
 from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.slots import FlatBuffers, Lane, buckets, real
 
 _PART = 2**24
@@ -26,6 +27,8 @@ class MeanReplica:
 
     def __init__(self, world: World, weights: Sequence[float]) -> None:
         self.world, self.weights = world, weights
+        self.known: KnownMeans | None = None
+        """If set, :meth:`consensus` sends only what is not known: lanes by their position, and ``"buffers"``."""
 
     def mean(self, value: Tensor, label: str) -> Comm[Tensor]:
         """The mean over all replicas, in place."""
@@ -42,23 +45,33 @@ class MeanReplica:
         self, lanes: Sequence[Lane], buffers: FlatBuffers, label: str, take: Callable[[Lane, Tensor], None] | None
     ) -> Comm[tuple[Tensor, list[Tensor]]]:
         """See :meth:`Engine.consensus`."""
-        means = []
-        total = torch.zeros(1, dtype=torch.float64, device=lanes[0].live.device)
-        for lane in lanes:
-            whole = lane.live.to(lane.message_dtype, copy=True) if take is None else None
-            for part in [lane] if take is None else buckets(lane, _PART, _PART):
-                own = part.live.to(part.message_dtype, copy=True) if whole is None else whole
-                mean = yield from self.mean(own, label)
-                for ours, common in zip(torch.split(part.live, _CHUNK), torch.split(mean, _CHUNK), strict=True):
-                    total += (ours - common).double().square_().sum()
-                if take is not None:
-                    take(part, mean)
-            if whole is not None:
-                means.append(whole)
-        total = yield from self.mean(total, label)
+        means, device = [], lanes[0].live.device
+        total = torch.zeros(1, dtype=torch.float64, device=device)
+        own: dict[Hashable, Tensor] = {k: lane.live for k, lane in enumerate(lanes)}
         if buffers.buffers:
             buffers.pack()
-            means.append((yield from self.mean(buffers.lane.live.clone(), label)))
+            own["buffers"] = buffers.lane.live
+        known = {} if self.known is None else (yield from self.known.find(own, device))
+        for k, lane in enumerate(lanes):
+            begin = 0
+            for part in [lane] if take is None else buckets(lane, _PART, _PART):
+                if k in known:
+                    found = known[k][begin : begin + part.numel]
+                    mean = found.to(part.message_dtype, copy=take is not None or known[k] is lane.live)
+                else:
+                    mean = yield from self.mean(part.live.to(part.message_dtype, copy=True), label)
+                begin += part.numel
+                for ours, common in zip(torch.split(part.live, _CHUNK), torch.split(mean, _CHUNK), strict=True):
+                    total += (ours - common).double().square_().sum()
+                if take is None:
+                    means.append(mean)
+                else:
+                    take(part, mean)
+        total = yield from self.mean(total, label)
+        if "buffers" in known:
+            means.append(known["buffers"].clone())
+        elif "buffers" in own:
+            means.append((yield from self.mean(own["buffers"].clone(), label)))
         return total.sqrt(), means
 
     def average(self, parameters: Sequence[Tensor]) -> Comm[None]:

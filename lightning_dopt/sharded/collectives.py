@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._random import key
+from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.sharded.message import Message, Parts
@@ -142,6 +143,8 @@ class PackedReduceScatter(_Comm):
                 _collective("reduce_scatter_single", "reduce_scatter_tensor")(
                     output_tensor, input_tensor, group=group, op=op
                 )
+            if dist.get_backend(group) == "gloo":  # which all-reduces the whole input, and so sends twice as much
+                outside.count((size - 1) * output_tensor.nbytes)
             return
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError(f"set_gradient_divide_factor: compressed gradients are summed or averaged, not {op}")

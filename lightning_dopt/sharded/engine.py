@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.inner import Shards
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import _private
@@ -68,6 +69,7 @@ class ShardEngine(Engine):
             shards = {name: nn.Parameter(p.to_local()) for name, p in self.whole.items()}
         super().__init__(plan, shards, world, sync_buffers=False, name=NAME, shards=Shards(self.whole, norm), **options)
         self._hidden: list[Tensor] | None = None
+        self._known = KnownMeans(world)
 
     @cached_property
     def equal(self) -> bool:
@@ -106,6 +108,7 @@ class ShardEngine(Engine):
 
     def before_step(self) -> Comm[None]:
         """See :meth:`Engine.before_step`."""
+        self._known.forget()
         if not self.begun:
             yield from self._on_shards(super().before_step())
         else:
@@ -148,14 +151,21 @@ class ShardEngine(Engine):
             return
         self._read()
         self._hidden = [lane.live.clone() for lane in self.flat.lanes]
-        yield from self.average(list(self.parameters))
+        lanes: dict[Hashable, Tensor] = {k: lane.live for k, lane in enumerate(self.flat.lanes)}
+        known = yield from self._known.find(lanes, self.flat.lanes[0].live.device)
+        for k, lane in enumerate(self.flat.lanes):
+            if k in known:
+                lane.live.copy_(known[k])
+            else:
+                yield from self.average([field.name for field in lane.fields])
         self._write()
 
     def hide_mean(self) -> None:
         """Restore this node's weights."""
         if self._hidden is None:
             return
-        for lane, own in zip(self.flat.lanes, self._hidden, strict=True):
+        for k, (lane, own) in enumerate(zip(self.flat.lanes, self._hidden, strict=True)):
+            self._known.keep({k: lane.live.clone()})
             lane.live.copy_(own)
         self._hidden = None
         self._write()

@@ -64,6 +64,21 @@ def replace_requeue(
     return lambda: usual(signal.SIGUSR1, None), lambda: vars(connector).pop("_slurm_sigusr_handler_fn", None)
 
 
+def before_train_end(trainer: Any, call: Callable[[], None]) -> Callable[[], None]:
+    """Let ``call`` run before the hooks ``on_train_end``, of which Lightning calls the strategy's last.
+
+    Returns a function that undoes the change.
+    """
+    loop = trainer.fit_loop
+
+    def on_run_end() -> None:
+        call()
+        type(loop).on_run_end(loop)
+
+    loop.on_run_end = on_run_end
+    return lambda: vars(loop).pop("on_run_end", None)
+
+
 def received_sigterm(trainer: Any) -> None:
     """Make Lightning's loops raise ``SIGTERMException`` as soon as their batch is done."""
     trainer._signal_connector.received_sigterm = True

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.engine import equal
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded._private import shard_modules
@@ -83,7 +84,7 @@ class NodeReplicas:
         self.world.ledger = ledger
         with torch.no_grad():
             shards = [_local(p) for p in module.parameters()]
-        start.broadcast([*shards, *module.buffers()], group)
+        equal.share([*shards, *module.buffers()], dist.get_global_rank(group, 0), group)
         start.check_training(self.plan, [_private.unwrap_optimizer(o) for o in trainer.optimizers], trainer)
         self._make_engine(trainer)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_duration, check_int
 from lightning_dopt._part import as_part
-from lightning_dopt.comm import SyncError
+from lightning_dopt.comm import SyncError, outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
@@ -27,7 +27,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.nodes import NodeReplicas
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.meter import log_ledger
+from lightning_dopt.strategies.replica.meter import log_ledger, log_total
 from lightning_dopt.strategies.resume.rank_files import RankFiles
 from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
 from lightning_dopt.strategies.sharded_checkpoints import HasShards, ShardedCheckpoints
@@ -104,6 +104,7 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         )
         self.hops, self.node_size, self.after_forward = hops, node_size, after_forward
         self.wrap = list(wrap) if wrap is not None else None
+        self._whole_files = not save_distributed_checkpoint
         self.ledger = Ledger()
         self.steps = 0
         self._counter: Counter | None = None
@@ -163,6 +164,7 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
                     part.ledger = self.ledger
         if trainer.state.fn == TrainerFn.FITTING:
             self.ledger.entries.clear()
+            self.ledger.outside = outside.tally()
             self.steps = 0
         self._counter.step = self.steps
         if self._nodes is not None and trainer.state.fn == TrainerFn.FITTING:
@@ -180,6 +182,7 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         assert self._signal is not None
         flags = torch.tensor([stop, self._signal.requeues], dtype=torch.int64, device=self.root_device)
         dist.all_reduce(flags, dist.ReduceOp.MAX)
+        outside.count_all_reduce(flags.nbytes)
         stops, save = flags.tolist()
         if save:
             self._signal.requeue()
@@ -255,13 +258,18 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
             self._nodes.hide()
         super().on_validation_end()
 
-    def on_train_end(self) -> None:
+    def finish_training(self) -> None:
         """Leave the mean of all nodes in the module."""
-        super().on_train_end()
         assert self.lightning_module is not None
         self._checkpoints.resume.on_train_end(self.lightning_module.trainer)
         if self._nodes is not None:
             self._nodes.end()
+
+    def on_train_end(self) -> None:
+        """Log the bytes of the whole run."""
+        super().on_train_end()
+        assert self.lightning_module is not None
+        log_total(self.lightning_module.trainer, self.ledger)
 
     def teardown(self) -> None:
         """Release what belongs to this fit."""
@@ -281,12 +289,22 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         """See ``ModelParallelStrategy``; the mean of all nodes if they differ, and nothing in a failed run."""
         if self.interrupted:
             return {}
+        self._count_gathered(self.lightning_module.parameters() if self.lightning_module is not None else ())
         read = super().lightning_module_state_dict
         return read() if self._nodes is None else self._nodes.state_dict(read)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; nothing in a failed run."""
-        return super().optimizer_state(optimizer) if not self.interrupted else {}
+        if self.interrupted:
+            return {}
+        self._count_gathered(value for state in optimizer.state.values() for value in state.values())
+        return super().optimizer_state(optimizer)
+
+    def _count_gathered(self, values: Iterable[Any]) -> None:
+        """Count the all-gathers with which torch makes shards whole for a checkpoint in one file."""
+        for value in values if self._whole_files else ():
+            if hasattr(value, "to_local"):
+                outside.count(value.to_local().nbytes * (value.device_mesh.size() - 1))
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:  # type: ignore[override]
         """See ``ModelParallelStrategy``; also restores the number of steps and bytes, and this rank's own state."""

@@ -181,10 +181,10 @@ class AsyncStrategy(ReplicaStrategy):
         self.settle()
         return super().lightning_module_state_dict()
 
-    def on_train_end(self) -> None:
-        """See :meth:`ReplicaStrategy.on_train_end`."""
+    def finish_training(self) -> None:
+        """See :meth:`ReplicaStrategy.finish_training`."""
         self.settle()
-        super().on_train_end()
+        super().finish_training()
 
     def on_exception(self, exception: BaseException) -> None:
         """See :meth:`ReplicaStrategy.on_exception`; also stops the exchange."""

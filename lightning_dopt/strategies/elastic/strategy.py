@@ -317,11 +317,11 @@ class ElasticStrategy(ReplicaStrategy):
         self.rounds.wait()
         return super().own_checkpoint()
 
-    def on_train_end(self) -> None:
+    def finish_training(self) -> None:
         """Complete the current round, and leave the anchors in the module."""
         if self.engine is not None and not self.interrupted and not self.engine.at_rest:
             self.rounds.end()
-        super().on_train_end()
+        super().finish_training()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """See :class:`ReplicaStrategy`; one worker writes."""

@@ -12,6 +12,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.step import StagedStep
+from lightning_dopt.strategies.replica.meter import log_total
 from lightning_dopt.strategies.resume.rank_files import RankFiles
 
 
@@ -49,7 +50,7 @@ class PipelineEvaluation(RankFiles, PipelineRanks):
             self.replicas.consensus.hide()
         super().on_validation_end()
 
-    def on_train_end(self) -> None:
+    def finish_training(self) -> None:
         """Make the module whole again, with the mean of all replicas."""
         if self.parts is not None and not self.interrupted:
             self._checkpoints.end()
@@ -58,7 +59,12 @@ class PipelineEvaluation(RankFiles, PipelineRanks):
             if self.whole_at_end:
                 with self._answers("weights of all stages"):
                     self.parts.fill()
+
+    def on_train_end(self) -> None:
+        """Log the bytes of the whole run."""
         super().on_train_end()
+        if self.pipeline is not None:
+            log_total(self._trainer, self.pipeline.ledger)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The whole model on the rank that writes checkpoints: the mean of all replicas. Collective."""

@@ -133,6 +133,7 @@ class PipelineReplicas:
 
     def before_step(self) -> None:
         """Run the syncs that come before the forward pass."""
+        self.consensus.known.forget()
         self.engine.run(self.engine.before_step())
 
     def before_backward(self) -> None:
@@ -160,6 +161,7 @@ class PipelineReplicas:
         """At the end of training, complete the plan and leave the mean of all replicas in the module."""
         self.engine.run(self.engine.finish())
         self.consensus.model().toggle()
+        self.consensus.known.forget()
 
     def own_state(self, module: nn.Module, foreign: Collection[str]) -> dict[str, Any]:
         """This replica's own weights and the engine's state, which the main checkpoint lacks."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_dopt.comm import plain
+from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
+from lightning_dopt.engine import equal
 from lightning_dopt.lightning import LightningModule, move_data_to_device
 from lightning_dopt.local_learning.heads import Heads
 from lightning_dopt.pipeline import Stage, cut
@@ -103,11 +105,13 @@ class StagesOfModule:
         return [name for name, tensor in _named(self.module) if name in mine and is_placeholder(tensor)]
 
     def spread(self) -> None:
-        """Send the initial values from the rank ``zero`` to the ranks that hold them. Collective."""
+        """Send the initial values from the rank ``zero`` to the ranks that hold them, unless all have them. Collective."""
+        named = list(_once(self.module))
         with torch.no_grad():
-            for name, tensor in _once(self.module):
+            for name, tensor in compress(named, equal.differing([tensor for _, tensor in named])):
                 if name not in self.holders:
                     dist.broadcast(tensor.data, self.zero)
+                    outside.count_broadcast(tensor.nbytes, self.zero)
                     continue
                 for peer in self.holders[name]:
                     self._move(tensor.data, self.zero, peer)
@@ -127,6 +131,7 @@ class StagesOfModule:
                     if is_placeholder(tensor):
                         tensor.data = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
                     dist.broadcast(tensor.data, self.holders[name][0])
+                    outside.count_broadcast(tensor.nbytes, self.holders[name][0])
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state dict, on the rank ``zero`` with the values of all stages. Collective."""
@@ -173,6 +178,7 @@ class StagesOfModule:
         copied = self.by_host and not on_host(tensor)
         if self.rank == source:
             dist.send(to_host(tensor) if copied else tensor.contiguous(), target)
+            outside.count(tensor.nbytes)
         elif self.rank == target:
             received = host_buffer(tensor) if copied else tensor
             dist.recv(received, source)

@@ -14,7 +14,7 @@ from torchmetrics import Metric
 from lightning_dopt import plans
 from lightning_dopt._part import as_part
 from lightning_dopt._random import key
-from lightning_dopt.comm import plain
+from lightning_dopt.comm import outside, plain
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -280,6 +280,8 @@ class PipelineStrategy(PipelineEvaluation):
         )  # keeps the default plugin, which the property creates at each access
         self._undo.append(staged.clip_for(self.precision_plugin))
         self.steps = 0
+        assert self.pipeline is not None
+        self.pipeline.ledger.outside = outside.tally()
         self._checkpoints.begin()
         self._begin_replicas(module)
         self._checkpoints.restore()

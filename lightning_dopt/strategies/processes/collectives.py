@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._checks import check_choice, check_duration
-from lightning_dopt.comm import ProcessGroupWorld, plain
+from lightning_dopt.comm import ProcessGroupWorld, outside, plain
 from lightning_dopt.comm.links import OnLostPeer
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import DDPStrategy
@@ -165,6 +165,8 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
         """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
         if self._survivors is not None:
             return self._survivors.reduce(tensor, reduce_op) if isinstance(tensor, Tensor) else tensor
+        if isinstance(tensor, Tensor) and dist.is_initialized():
+            outside.count_all_reduce(tensor.nbytes, group)
         with self._answers("reduction of a metric"):
             return super().reduce(tensor, group, reduce_op)
 
@@ -184,6 +186,8 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
             if sync_grads:
                 raise ValueError("all_gather(sync_grads=True): no gradients with on_lost_peer='continue'; use False")
             return self._survivors.all_gather(tensor)
+        if dist.is_initialized():
+            outside.count_all_gather(tensor.nbytes, group)
         with self._answers("all_gather"):
             return super().all_gather(tensor, group, sync_grads)
 
@@ -203,6 +207,7 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
             pending = self._start(
                 torch.tensor(flags, device=self.root_device), lambda v: dist.broadcast(v, 0, async_op=True)
             )
+            outside.count_broadcast(8 * len(flags), 0)
             received = lambda: cast("list[int]", pending().tolist())  # noqa: E731
         return self._acting_on(received)
 
@@ -223,6 +228,7 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
 
     def _reduce_max(self, values: Tensor) -> Callable[[], Tensor]:
         """Start an all-reduce of the maximum, in place. Returns a function that waits for it and returns the values."""
+        outside.count_all_reduce(values.nbytes)
         return self._start(values, lambda v: dist.all_reduce(v, dist.ReduceOp.MAX, async_op=True))
 
     def _start(self, values: Tensor, collective: Callable[[Tensor], Any]) -> Callable[[], Tensor]:

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from lightning_dopt.comm import plain
+from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.lightning import TrainerFn, TrainerStatus
 from lightning_dopt.strategies.options import KnownOptions
@@ -53,6 +53,7 @@ class WatchedRanks(KnownOptions, HasStore):
         """
         assert self.lightning_module is not None
         if self.lightning_module.trainer.state.fn == TrainerFn.FITTING:
+            outside.begin()
             self._watch = Watch(default_store(), self.global_rank, self.world_size, **options)
             self._watch.start()
 

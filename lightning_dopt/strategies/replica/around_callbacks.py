@@ -29,6 +29,9 @@ class Hooks(Protocol):
     def log_distance(self) -> None:
         """At the end of validation."""
 
+    def after_training_callbacks(self) -> None:
+        """After the callbacks of the end of training."""
+
     def after_epoch(self) -> None:
         """At the end of an epoch."""
 
@@ -79,7 +82,9 @@ class BeforeCallbacks(Callback):
 
 
 class AfterCallbacks(Callback):
-    """The last callback at the start of a validation. It then removes itself, because each callback costs time in every batch.
+    """The last callback at the start of a validation, and at the end of training.
+
+    It is there only then, because each callback costs time in every batch.
 
     Args:
         strategy: Of this fit.
@@ -92,6 +97,10 @@ class AfterCallbacks(Callback):
         """Average what callbacks have swapped in."""
         trainer.callbacks.remove(self)
         self.strategy.after_validation_callbacks()
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        """Average what callbacks have left in the module."""
+        self.strategy.after_training_callbacks()
 
 
 def remove_callbacks(trainer: Any) -> None:

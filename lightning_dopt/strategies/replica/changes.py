@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt.engine import Engine
-from lightning_dopt.strategies.replica.samples import digests, lane_sample
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.strategies.replica.samples import lane_sample
 
 LARGE = 10.0
 """Smaller changes than this multiple of the last optimizer step count as part of training, such as clipping of weights."""

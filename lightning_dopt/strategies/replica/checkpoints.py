@@ -70,7 +70,7 @@ class ReplicaCheckpoints:
         self._ended = True
         s = self.strategy
         settled = s.engine is not None and s.engine.at_rest and not any(sync.when.at_end for sync in s.plan)
-        if self.survives_fit and settled and s.evaluate == "consensus":
+        if self.survives_fit and settled and s.evaluate != "local":
             return  # nothing changes any more
         self._final = self._own_state()
         if any(sync.what.slot == "optimizer" and sync.when.at_end for sync in self.strategy.plan):

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, nullcontext
 
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._units import as_bytes, as_seconds
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.equal import KnownMeans, digests
+from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.slots import Lane, real, shaped
-from lightning_dopt.strategies.replica.samples import digests
+from lightning_dopt.strategies.replica.anchor_model import anchor_lanes, has_anchors
+from lightning_dopt.strategies.replica.start import COSTLY
 from lightning_dopt.strategies.replica.weights import LeftWeights, WeightSwap
 
 
 class ConsensusModel:
     """The mean of all replicas, which can be swapped into the module.
+
+    Nothing is sent for weights that are equal on all ranks, and one mean serves all validations and checkpoints of a step.
 
     Args:
         engine: The engine of this replica.
@@ -33,7 +40,11 @@ class ConsensusModel:
         self._shown: list[int] = []
         self._left: LeftWeights | WeightSwap | None = None
         self._own = False
-        self._frozen = self._digests(self._not_optimized())
+        self.known = engine.mean.known = KnownMeans(engine.world)
+        self.anchored = False
+        """Whether the anchors take the place of the weights until training ends."""
+        self._told = False
+        self._final: list[int] | None = None
 
     def _not_optimized(self) -> dict[str, Tensor]:
         """Weights that no optimizer updates."""
@@ -42,10 +53,6 @@ class ConsensusModel:
         trained = {id(p) for p in self.engine.parameters.values()}
         every = self.module.named_parameters()
         return {n: p for n, p in every if id(p) not in trained and (p.is_floating_point() or p.is_complex())}
-
-    @staticmethod
-    def _digests(tensors: dict[str, Tensor]) -> dict[str, int]:
-        return dict(zip(tensors, digests(tensors.values()), strict=True))
 
     def _weights(self) -> list[int]:
         """Digests of the trained weights."""
@@ -62,33 +69,54 @@ class ConsensusModel:
 
     def model(self) -> WeightSwap:
         """The present mean of all replicas, to be swapped in. Collective; updates :attr:`distance`."""
-        distance, means = self.engine.run(self.engine.consensus())
-        self.distance = float(distance) if self.engine.step else None
+        engine = self.engine
+        began, before = time.perf_counter(), engine.world.ledger.overhead
+        if self.anchored:
+            _, means = engine.run(engine.mean.consensus(anchor_lanes(engine), engine.buffers, "consensus", None))
+        else:
+            distance, means = engine.run(engine.consensus())
+            self.distance = float(distance) if engine.step else None
         with torch.no_grad():
-            return WeightSwap(self.engine, means, self._other_means())
+            swap = WeightSwap(engine, means, self._other_means())
+        kept: dict[Hashable, Tensor] = dict(
+            enumerate(swap.away)
+        )  # they hold the means again whenever the swap is undone
+        self.known.keep(kept | {"buffers": means[-1]})
+        self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
+        return swap
+
+    def _tell_cost(self, sent: int, seconds: float) -> None:
+        if self._told or sent < COSTLY:
+            return
+        self._told = True
+        free = self.module is not None and not self.anchored and has_anchors(self.engine.plan)
+        advice = (
+            "evaluate='anchor' takes the model of the last round instead" if free else "validate and save less often"
+        )
+        rank_zero_info(
+            f"each step with a validation or a checkpoint averages the replicas, which has cost {as_bytes(sent)} per rank and "
+            f"{as_seconds(seconds)} now; to send less, {advice}"
+        )
 
     def _other_means(self) -> dict[Tensor, Tensor]:
-        """The means of weights that no optimizer updates, as far as they have changed on some rank. Collective."""
+        """The means of weights that no optimizer updates, as far as they differ between ranks. Collective."""
         now, world = self._not_optimized(), self.engine.world
-        if not now or world.size == 1:
-            return {}
-        changed = [value != self._frozen.get(name) for name, value in self._digests(now).items()]
-        device = self.engine.flat.lanes[0].live.device
+        own: dict[Hashable, Tensor] = {("other", name): tensor for name, tensor in now.items()}
 
-        def means() -> Comm[dict[Tensor, Tensor]]:
-            on_any_rank = yield world.all_reduce_max(
-                torch.tensor(changed, dtype=torch.uint8, device=device), "consensus"
-            )
-            found = {}
-            for tensor, is_changed in zip(now.values(), on_any_rank.tolist(), strict=True):
-                if is_changed:
+        def means() -> Comm[dict[Hashable, Tensor]]:
+            known = yield from self.known.find(own, self.engine.flat.lanes[0].live.device)
+            found = {name: mean for name, mean in known.items() if mean is not own[name]}
+            for name, tensor in own.items():
+                if name not in known:
                     part = real(tensor.detach())
                     wide = part.to(torch.promote_types(part.dtype, torch.float32), copy=True).contiguous()
                     mean = yield world.all_reduce(wide, "consensus", overhead=True)
-                    found[tensor] = mean.mul_(1.0 / len(world.present)).to(part.dtype)
+                    found[name] = mean.mul_(1.0 / len(world.present)).to(part.dtype)
             return found
 
-        return self.engine.run(means())
+        found = self.engine.run(means())
+        self.known.keep(found)
+        return {own[name]: mean for name, mean in found.items()}
 
     def show(self) -> None:
         """Swap the consensus model into the module until :meth:`hide`. Collective."""
@@ -109,6 +137,7 @@ class ConsensusModel:
 
         def agreed() -> Comm[None]:
             if bool((yield world.all_reduce_max(changed, "consensus"))):
+                self.known.forget()  # the kept memory holds the replica's own weights now
                 yield from self.engine.consensus(take=replace)
 
         self.engine.run(agreed())
@@ -122,7 +151,9 @@ class ConsensusModel:
         if self._swap is None:
             return False
         written = self._weights() != self._shown
-        if not written:
+        if written:
+            self.known.forget()
+        else:
             self._swap.toggle()
         self._swap = None
         return written
@@ -152,6 +183,33 @@ class ConsensusModel:
                 engine.buffers.lane.live.copy_(means[-1])
                 engine.buffers.unpack()
         self._left = LeftWeights(own, buffers)
+        self.known.forget()
+        self._final = digests(engine.parameters.values()) if engine.world.size > 1 else None
+
+    def unite(self) -> None:
+        """Average the final model again if hooks have replaced it on every rank, as ``WeightAveraging`` does. Collective.
+
+        What only some ranks do to it stays theirs, as with DDP.
+        """
+        if self._final is None:
+            return
+        engine, device = self.engine, self.engine.flat.lanes[0].live.device
+        parameters = list(engine.parameters.values())
+        untouched = any(p.device != device for p in parameters) or digests(parameters) == self._final
+
+        def agreed() -> Comm[None]:
+            flag = torch.tensor([untouched], dtype=torch.uint8, device=device)
+            if bool((yield engine.world.all_reduce_max(flag, "consensus"))):
+                return
+            known = yield from KnownMeans(engine.world).find(dict(enumerate(parameters)), device)
+            yield from engine.mean.average([p for k, p in enumerate(parameters) if k not in known])
+            if engine.buffers.buffers:
+                engine.buffers.pack()
+                yield from engine.mean.mean(engine.buffers.lane.live, "consensus")
+                engine.buffers.unpack()
+            self._final = digests(parameters)
+
+        engine.run(agreed())
 
     @contextmanager
     def own(self) -> Iterator[None]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_dopt.strategies.replica.agreement import Agreement
+from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.meter import exact
+from lightning_dopt.strategies.replica.meter import exact, log_total
 from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.strategies.replica.start import warn_of_silence
 from lightning_dopt.strategies.resume.rank_files import RankFiles
@@ -22,7 +23,7 @@ class ReplicaEvaluation(RankFiles, Agreement):
     def before_validation(self) -> None:
         """Swap the consensus model in, before any callback of validation."""
         self._checkpoints.hide()
-        if self.consensus is not None and self.fitting and self.evaluate == "consensus":
+        if self.consensus is not None and self.fitting and self.evaluate != "local":
             self._compare_places(Place.VALIDATION)
             self.consensus.show()
 
@@ -46,6 +47,7 @@ class ReplicaEvaluation(RankFiles, Agreement):
             module.log("consensus/distance", exact(self.consensus.distance), sync_dist=True)
         assert self.world is not None
         module.log("comm/bytes", exact(self.world.ledger.bytes), sync_dist=True)
+        module.log("comm/total_bytes", exact(self.world.ledger.total), sync_dist=True)
 
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in after all callbacks, unless one has written others."""
@@ -53,13 +55,25 @@ class ReplicaEvaluation(RankFiles, Agreement):
             self._changes.write()
         super().on_validation_end()
 
-    def on_train_end(self) -> None:
+    def finish_training(self) -> None:
         """Complete the plan, and leave the consensus model in the module of every rank."""
         self.end_training()
+        self._trainer.callbacks.append(AfterCallbacks(self))
+
+    def after_training_callbacks(self) -> None:
+        """Average a final model that hooks have replaced on every rank."""
+        if self.consensus is not None and not self.interrupted:
+            self.consensus.unite()
+
+    def on_train_end(self) -> None:
+        """Leave one model on all ranks, also after the module's own hook, and log the bytes of the whole run."""
+        self.after_training_callbacks()
         super().on_train_end()
+        if self.world is not None:
+            log_total(self._trainer, self.world.ledger)
 
     def end_training(self) -> None:
-        """The work of :meth:`on_train_end`, which Lightning does not call if a finished run is started again."""
+        """The work of :meth:`finish_training`, which is not called if a finished run is started again."""
         self._checkpoints.hide()
         done = self._checkpoints.ended or self.interrupted
         if self.engine is None or self.consensus is None or done:
@@ -71,7 +85,7 @@ class ReplicaEvaluation(RankFiles, Agreement):
         self.engine.run(self.engine.finish())
         for parameter in self.engine.parameters.values():  # frees memory for the mean
             parameter.grad = None
-        if self.evaluate == "consensus":
+        if self.evaluate != "local":
             self.consensus.leave()
         else:
             with self.consensus.model():

@@ -117,7 +117,7 @@ def log_ledger(
 
     Returns the names of all.
     """
-    shown = {"comm/bytes": ledger.bytes, "comm/stall_s": ledger.stall_s, **shown}
+    shown = {"comm/bytes": ledger.bytes, "comm/total_bytes": ledger.total, "comm/stall_s": ledger.stall_s, **shown}
     detailed: dict[str, float] = {}
     if steps % max(1, getattr(module.trainer, "log_every_n_steps", 1)) == 0:
         detailed = {"comm/bytes_per_step": ledger.bytes / steps, "comm/overhead_bytes": ledger.overhead}
@@ -127,6 +127,14 @@ def log_ledger(
     for name, number in new.items():
         module.log(name, number, prog_bar=name in shown, on_step=True, on_epoch=False)
     return list(numbers)
+
+
+def log_total(trainer: Any, ledger: Ledger) -> None:
+    """Log all bytes at the end of training, with the last mean and checkpoints. ``self.log`` cannot be used there."""
+    total = exact(ledger.total)
+    trainer.callback_metrics["comm/total_bytes"] = trainer.logged_metrics["comm/total_bytes"] = total
+    for logger in trainer.loggers:
+        logger.log_metrics({"comm/total_bytes": float(total)}, step=max(0, trainer.global_step - 1))
 
 
 def exact(number: float) -> torch.Tensor:

@@ -1,24 +1,17 @@
-"""Detect changes of tensors: by a digest of all bytes, or in every step by a few elements."""
+"""Detect changes of tensors: in every step, by a few elements."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_dopt.comm.checksum import digest
-from lightning_dopt.compress._wire import as_bytes
-from lightning_dopt.slots import Lane, distinct
+from lightning_dopt.slots import Lane
 
 EACH = 16
 """Elements of a tensor that are compared in every step."""
-
-
-def digests(tensors: Iterable[Tensor]) -> list[int]:
-    """A digest of all bytes of each tensor."""
-    return [int(digest(as_bytes(distinct(tensor.detach())))) for tensor in tensors]
 
 
 def lane_sample(lanes: Sequence[Lane]) -> LaneSample:

@@ -4,47 +4,38 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
 from typing import Any
 
-import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from lightning_dopt._units import as_bytes
 from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress import DGC, GrassRows
 from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_free
-from lightning_dopt.engine import Engine
+from lightning_dopt.engine import Engine, equal
 from lightning_dopt.federated import client_errors
 from lightning_dopt.lightning import LightningModule, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
 from lightning_dopt.schedules import QSR
-from lightning_dopt.slots import distinct
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
 
+COSTLY = 1_000_000
+"""Bytes outside the plan from which a user is told how to avoid them: seconds on a slow link."""
+
 
 def share_start(module: nn.Module) -> None:
-    """Broadcast rank 0's weights and buffers, of any type. Collective, on the default group."""
-    broadcast([*module.parameters(), *module.buffers()])
-
-
-def broadcast(tensors: Iterable[Tensor], group: dist.ProcessGroup | None = None) -> None:
-    """Broadcast tensors of any type from the first rank of a group, by default the default group. Collective."""
-    first = 0 if group is None else dist.get_global_rank(group, 0)
-    with torch.no_grad():
-        for tensor in tensors:
-            part = distinct(tensor.data)
-            whole = part.contiguous()  # backends need contiguous memory
-            if whole.numel():
-                dist.broadcast(whole.reshape(-1).view(torch.uint8), first, group)
-            if whole.data_ptr() != part.data_ptr():
-                part.copy_(whole)
+    """Give all ranks rank 0's weights and buffers. Only tensors that differ are sent. Collective, on the default group."""
+    sent = equal.share([*module.parameters(), *module.buffers()], 0)
+    if sent >= COSTLY:
+        rank_zero_info(
+            f"{as_bytes(sent)} of the weights differ between ranks and were sent; with the same seed on all, nothing is"
+        )
 
 
 def refuse_unequal_ranks(options: str, module: nn.Module) -> None:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_flag, check_int
 from lightning_dopt._part import as_part
-from lightning_dopt.comm import Link, ProcessGroupWorld
+from lightning_dopt.comm import Link, ProcessGroupWorld, outside
 from lightning_dopt.comm.leave_out import make_leave_out
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import LinkClock
@@ -38,6 +38,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica import start
+from lightning_dopt.strategies.replica.anchor_model import check_anchors
 from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
@@ -61,7 +62,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         *syncs: The syncs of the plan, in order, or a complete plan. Without any, and without ``plan``, replicas train alone.
         plan: A complete plan instead, for example ``plans.diloco(sync_every=100)``, or the name of a method: ``"k_gt"``.
         evaluate: The model that is validated: ``"consensus"`` swaps in the mean of all replicas during validation and leaves it
-            in the module after ``fit``; ``"local"`` keeps each rank's own weights.
+            in the module after ``fit``; ``"anchor"`` validates and saves the model of the last round instead, which sends
+            no weights, and takes the mean only at the end; ``"local"`` keeps each rank's own weights.
         buffers: ``"average"`` averages floating point buffers (BatchNorm statistics, by the law of total variance) whenever
             the plan's first sync runs, ``"local"`` never does; the consensus model always holds their average.
         offload: Keep anchors and outer optimizers in main memory (pinned for CUDA) instead of on the parameters' device. With
@@ -105,7 +107,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self,
         *syncs: Sync | Plan,
         plan: Plan | str | None = None,
-        evaluate: Literal["consensus", "local"] = "consensus",
+        evaluate: Literal["consensus", "anchor", "local"] = "consensus",
         buffers: Literal["average", "local"] = "average",
         offload: bool = False,
         clock: int = 0,
@@ -132,7 +134,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         if len(syncs) == 1 and not isinstance(syncs[0], Sync):
             plan, syncs = syncs[0], ()
         self.plan = Plan(syncs) if plan is None else as_part(name, "plan", plan, Plan, plans.published())  # type: ignore[arg-type]
-        check_choice(name, "evaluate", evaluate, ("consensus", "local"))
+        check_choice(name, "evaluate", evaluate, ("consensus", "anchor", "local"))
+        if evaluate == "anchor":
+            check_anchors(name, self.plan)
         self.evaluate = evaluate
         self.buffer_policy = check_choice(name, "buffers", buffers, ("average", "local"))
         self.offload = check_flag(name, "offload", offload)
@@ -226,7 +230,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         assert module is not None
         assert world is not None
         self._device = super().root_device
-        world.ledger = Ledger()
+        world.ledger = Ledger(outside=outside.tally())
         world.clock = LinkClock(self.link) if self.link is not None else None
         start.refuse_schedulers(self.plan, self.lr_scheduler_configs)
         with self._answers("comparison of options"):
@@ -253,7 +257,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
         assert self._gradients is not None
         trainer.callbacks.insert(0, BeforeCallbacks(self, not self._gradients.idle))
-        if self.evaluate == "consensus":
+        if self.evaluate != "local":
             start.warn_of_averages(self.plan, self.world_size, trainer.callbacks)
 
     def _options(self) -> str:
@@ -276,6 +280,7 @@ class ReplicaStrategy(ReplicaEvaluation):
             self.engine.close()
         self.engine = self._make_engine()
         self.consensus = self.consensus_class(self.engine, module)
+        self.consensus.anchored = self.evaluate == "anchor"
         self._changes, self._copies = Changes(module, self.engine), CopiesOfWeights()
         assert self._meter is not None
         self._gradients = GradientSync(self.engine, self._index, self._meter, self.precision_plugin)
@@ -334,6 +339,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         if not self._begun:
             self._begin_training()
         assert self._changes is not None
+        assert self.consensus is not None
+        self.consensus.known.forget()
         if self._in_local_step:
             self._changes.begin()
             return super().training_step(*args, **kwargs)
@@ -448,6 +455,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._device = None
         if self.consensus is not None:
             self.consensus.hide()
+            self.consensus.known.forget()
         if self.engine is not None:
             self.engine.close()
             self.engine.flat.release()

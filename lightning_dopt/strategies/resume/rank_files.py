@@ -74,6 +74,7 @@ class RankFiles(HasStore):
     """
 
     _checkpoints: RankCheckpoints
+    _undo_end: Callable[[], None] | None = None
     _saves_when_stopped = True
     """Whether a run that a signal has stopped brings its last checkpoints up to date."""
 
@@ -103,9 +104,21 @@ class RankFiles(HasStore):
         return self._checkpoints.resume.wrap(super().process_dataloader(dataloader), self.lightning_module.trainer)
 
     def on_train_start(self) -> None:
-        """Start the saves of a fit."""
+        """Start the saves of a fit, and see to it that hooks at its end find the final model."""
         super().on_train_start()
         self.store.begin()
+        assert self.lightning_module is not None
+        self._undo_end = _private.before_train_end(self.lightning_module.trainer, self.finish_training)
+
+    def finish_training(self) -> None:
+        """Leave the final model in the module, before any ``on_train_end``. Collective."""
+
+    def teardown(self) -> None:
+        """Release the Trainer's loop."""
+        undo, self._undo_end = self._undo_end, None
+        if undo is not None:
+            undo()
+        super().teardown()
 
     def on_validation_start(self) -> None:
         """Keep the random state, so that validation does not change training."""

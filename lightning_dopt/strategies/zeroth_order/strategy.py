@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
-from lightning_dopt._random import key
-from lightning_dopt.comm import ProcessGroupWorld, plain
+from lightning_dopt.comm import ProcessGroupWorld, outside
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.engine import equal
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -27,8 +27,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.meter import log_ledger
-from lightning_dopt.strategies.replica.samples import digests
+from lightning_dopt.strategies.replica.meter import log_ledger, log_total
 from lightning_dopt.strategies.resume.rank_files import RankFiles
 from lightning_dopt.strategies.zeroth_order import pairs
 from lightning_dopt.strategies.zeroth_order.checkpoints import HasUpdates, ZerothOrderCheckpoints
@@ -177,7 +176,7 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
             return
         with self._answers("comparison of options"):
             start.refuse_unequal_ranks(self._options(), module)
-        self.world.ledger = Ledger()
+        self.world.ledger = Ledger(outside=outside.tally())
         self.steps = ZerothOrder(
             self.world,
             self.samples,
@@ -196,16 +195,10 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
 
     def _share_start(self, module: LightningModule) -> None:
         """Give all ranks the weights and buffers of rank 0. Only tensors that differ are sent. Collective."""
-        tensors = [*module.parameters(), *module.buffers()]
         with self._answers("comparison of weights"):
-            own = digests(tensors)
-            if len(set(plain.all_gather(key(*own)))) == 1:
-                return
-            everyone = plain.all_gather(own)
-            differing = [t for t, *values in zip(tensors, *everyone, strict=True) if len(set(values)) > 1]
-            sent = sum(t.nbytes for t in differing)
+            sent = equal.share([*module.parameters(), *module.buffers()], 0)
+        if sent:
             rank_zero_info(f"{sent:,} bytes of the weights differ between ranks and are sent: use the same seed on all")
-            start.broadcast(differing)
 
     def on_train_start(self) -> None:
         """Begin with equal weights and loaders on all ranks, and restore random states."""
@@ -304,11 +297,16 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         else:
             super().load_model_state_dict(checkpoint, strict)
 
-    def on_train_end(self) -> None:
+    def finish_training(self) -> None:
         """Keep the random state for checkpoints that are saved later."""
         if not self.interrupted:
             self._checkpoints.resume.on_train_end(self._trainer)
+
+    def on_train_end(self) -> None:
+        """Log the bytes of the whole run."""
         super().on_train_end()
+        assert self.world is not None
+        log_total(self._trainer, self.world.ledger)
 
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""

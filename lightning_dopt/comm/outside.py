@@ -1,0 +1,66 @@
+"""What a process sends outside its plan: the start, agreements, metrics and checkpoints.
+
+These messages use the default process group, from many places that know no ledger. So there is one tally for each process.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass, field
+
+import torch.distributed as dist
+
+
+@dataclass
+class Tally:
+    """The bytes that this rank has sent outside its plan in one fit, and in those that it continues."""
+
+    bytes: int = 0
+    fit: int = field(default_factory=lambda: uuid.uuid4().int >> 66)
+    """Identifies the fit in checkpoints."""
+    before: int = 0
+    """The part of :attr:`bytes` that earlier fits have sent."""
+
+    def continues(self, fit: int, nbytes: int) -> None:
+        """Add the count of a checkpoint, unless this fit has saved it itself, as a tuner does."""
+        if fit != self.fit:
+            self.bytes += nbytes - self.before
+            self.before = nbytes
+
+
+_tally = Tally()
+
+
+def begin() -> None:
+    """Start to count for a new fit."""
+    global _tally
+    _tally = Tally()
+
+
+def tally() -> Tally:
+    """The tally of the present fit."""
+    return _tally
+
+
+def count(nbytes: int) -> None:
+    """Count bytes that this rank sends."""
+    _tally.bytes += nbytes
+
+
+def count_broadcast(nbytes: int, source: int, group: dist.ProcessGroup | None = None) -> None:
+    """Count this rank's part in a broadcast from global rank ``source``: in a binomial tree, as gloo sends it."""
+    size = dist.get_world_size(group)
+    root = source if group is None else dist.get_group_rank(group, source)
+    place = (dist.get_rank(group) - root) % size
+    count(nbytes * sum(place < 2**k < size - place for k in range(size.bit_length())))
+
+
+def count_all_reduce(nbytes: int, group: dist.ProcessGroup | None = None) -> None:
+    """Count this rank's part in a ring all-reduce."""
+    size = dist.get_world_size(group)
+    count(2 * (size - 1) * nbytes // size)
+
+
+def count_all_gather(nbytes: int, group: dist.ProcessGroup | None = None) -> None:
+    """Count this rank's part in a ring all-gather of ``nbytes`` from each rank."""
+    count((dist.get_world_size(group) - 1) * nbytes)

@@ -1,0 +1,94 @@
+"""Send nothing for tensors that are equal on all ranks, which a digest of eight bytes shows."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_dopt.comm import outside, plain
+from lightning_dopt.comm.checksum import digest
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.slots import distinct
+
+
+def digests(tensors: Iterable[Tensor]) -> list[int]:
+    """A digest of all bytes of each tensor."""
+    return [int(digest(as_bytes(distinct(tensor.data)))) for tensor in tensors]
+
+
+def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None) -> list[bool]:
+    """For each tensor, whether it differs between the ranks of a group. Collective."""
+    if dist.get_world_size(group) == 1:
+        return [False] * len(tensors)
+    own = digests(tensors)
+    if len(set(plain.all_gather(hash(tuple(own)), group))) == 1:
+        return [False] * len(tensors)
+    return [len(set(values)) > 1 for values in zip(*plain.all_gather(own, group), strict=True)]
+
+
+def share(tensors: Sequence[Tensor], source: int, group: dist.ProcessGroup | None = None) -> int:
+    """Give all ranks of a group the tensors of global rank ``source``, of any type. Collective.
+
+    Returns:
+        The bytes of the tensors that differed; only these are sent.
+    """
+    sent = 0
+    with torch.no_grad():
+        for tensor, differs in zip(tensors, differing(tensors, group), strict=True):
+            if not differs:
+                continue
+            part = distinct(tensor.data)
+            whole = part.contiguous()  # backends need contiguous memory
+            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)
+            outside.count_broadcast(whole.nbytes, source, group)
+            sent += whole.nbytes
+            if whole.data_ptr() != part.data_ptr():
+                part.copy_(whole)
+    return sent
+
+
+class KnownMeans:
+    """Means that need no all-reduce: of tensors that are equal on all ranks, or that no rank has changed since their last mean.
+
+    Args:
+        world: The ranks.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.kept: dict[Hashable, tuple[int, Tensor]] = {}
+        """By name, the digest of this rank's tensor when its mean was taken, and that mean."""
+        self._unknown: dict[Hashable, int] = {}
+
+    def find(self, tensors: Mapping[Hashable, Tensor], device: torch.device) -> Comm[dict[Hashable, Tensor]]:
+        """Return the known means by name: the tensor itself where it is equal on all ranks. Sends 24 bytes for each."""
+        if self.world.size == 1 or not tensors:
+            return dict(tensors)
+        own = dict(zip(tensors, digests(tensors.values()), strict=True))
+        rows = [[value, ~value, name not in self.kept or self.kept[name][0] != value] for name, value in own.items()]
+        largest = yield self.world.all_reduce_max(torch.tensor(rows, dtype=torch.int64, device=device), "consensus")
+        known = {}
+        for name, (high, low, changed) in zip(own, largest.tolist(), strict=True):
+            self._unknown.pop(name, None)
+            if high == ~low:
+                known[name] = tensors[name]
+            elif not changed:
+                known[name] = self.kept[name][1]
+            else:
+                self.kept.pop(name, None)
+                self._unknown[name] = own[name]
+        return known
+
+    def keep(self, means: Mapping[Hashable, Tensor]) -> None:
+        """Keep the means that :meth:`find` did not know, without a copy, until :meth:`forget`."""
+        for name, mean in means.items():
+            if name in self._unknown:
+                self.kept[name] = (self._unknown.pop(name), mean)
+
+    def forget(self) -> None:
+        """Free the means, because training continues."""
+        self.kept.clear()
