@@ -60,6 +60,8 @@ validation:
 nav:
   - Get started:
       - Overview: index.md
+      - Fine-tune a language model: finetune_llm.md
+      - Fine-tune on pictures: finetune_vision.md
       - Examples: examples.md
       - Which method?: choosing.md
       - Which method for my link?: tune.md
@@ -79,9 +81,11 @@ nav:
       - Logging and plots: logging.md
       - Comparing runs on a page: report.md
       - Checkpoints: checkpoints.md
+      - Export a model: export.md
       - Lost and slow ranks: failures.md
       - Ranks that leave and join: elastic.md
       - Troubleshooting: troubleshooting.md
+      - Upgrading: upgrading.md
       - Without Lightning: bare_torch.md
       - On GPUs: gpu.md
   - Methods:
