@@ -135,6 +135,16 @@ def test_simulate_compares_with_every_step(dopt) -> None:
     assert f"500 times fewer bytes, {(100 + 1000 * every) / (100 + 2 * every):.4g} times as fast" in text
 
 
+def test_simulate_counts_the_means_of_replicas(dopt) -> None:
+    line = "simulate local_sgd --sync_every 10 -n 2 --parameters 1e6 --steps 100"
+    assert re.search(
+        r"bytes per rank +40 MB +400 MB\n  means of replicas +0 B +0 B", dopt(f"{line} --validate_every 20")
+    )
+    text = dopt(f"{line} --validate_every 25")  # after 25 and 75 steps
+    assert re.search(r"bytes per rank +48 MB +400 MB\n  means of replicas +8 MB +0 B", text)
+    assert "8.333 times fewer bytes" in text
+
+
 def test_topology_says_what_summary_says(dopt, tmp_path: Path) -> None:
     text = dopt("topology one_peer_exponential -n 16")
     assert "exact after 4 rounds" in text

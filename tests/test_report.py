@@ -78,6 +78,19 @@ def test_runs_are_as_logged(folder: Path) -> None:
     assert (ddp.train.last, ddp.val.last, ddp.steps.last) == (1.5, 2.0, 20)
 
 
+def test_totals_are_shown_and_their_absence_is_said(folder: Path) -> None:
+    old = by_name(folder)["diloco"]
+    assert old.sent_is_partial
+    assert "comm/total_bytes was not logged" in old.notes[0]
+    totals = ["comm/total_bytes", 1e6, 3e6, 7e6, 9e6, 13e6]
+    rows = [f"{total},{row}\n" for total, row in zip(totals, DILOCO.splitlines(), strict=True)]
+    (folder / "diloco/version_0/metrics.csv").write_text("".join(rows))
+    new = by_name(folder)["diloco"]
+    assert new.val.against(new.sent) == [(7e6, 3.5), (13e6, 2.5)]
+    assert not new.sent_is_partial
+    assert not new.notes
+
+
 def test_bytes_of_ddp_are_those_of_a_ring_all_reduce(folder: Path) -> None:
     ddp = by_name(folder)["ddp"]
     assert ddp.sent_is_estimated
@@ -134,6 +147,7 @@ def test_the_page_draws_the_numbers_of_the_files(folder: Path, capsys: pytest.Ca
     assert by_bytes["axis"] == "MB"
     assert by_bytes["lines"] == {0: {"x": [2, 4], "y": [3.5, 2.5]}, 1: {"x": [40, 80], "y": [3.0, 2.0]}}
     assert "80 MB (estimated)" in page
+    assert "4 MB (syncs only)" in page
     assert "900 kB" in page
 
 
@@ -219,7 +233,11 @@ def test_comm_report_logs_every_rank_and_link(tmp_path: Path) -> None:
     on_ranks(job, 4)
     (run,) = runs([tmp_path])
     assert run.traffic == {(i, (i + side) % 4): steps * 4.0 * weights for i in range(4) for side in (1, -1)}
-    assert run.sent.last == 2 * steps * 4 * weights
+    assert metrics(tmp_path / "gossip" / "version_0")["comm/bytes"].last == 2 * steps * 4 * weights
+    least = 2 * steps * 4 * weights + 3 * all_reduce_bytes(4 * weights, 4)  # with the means of three validations
+    assert run.sent.last >= least
+    assert set(run.sent_by_rank) == {0, 1, 2, 3}
+    assert all(total >= least for total in run.sent_by_rank.values())
     assert set(run.waited) == {0, 1, 2, 3}
     assert run.seconds.steps[-1] == steps
     assert 0 < run.seconds.values[0] <= run.seconds.values[-1] < 60

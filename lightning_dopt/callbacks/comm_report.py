@@ -20,8 +20,9 @@ class CommReport(Callback):
 
     * With training metrics: ``time/elapsed_s``, seconds since training started, also over resumed runs; ``comm/latencies``, how
       often the latency of a link passes while payload travels.
-    * With validation metrics also ``comm/stall_s/<rank>``, seconds that each rank has waited, and ``comm/sent/<from>/<to>``,
-      payload bytes from rank to neighbor since the process started. Ranks exchange these numbers once per validation.
+    * With validation metrics also ``comm/stall_s/<rank>``, seconds that each rank has waited, ``comm/total_bytes/<rank>``, all
+      that it has sent, and ``comm/sent/<from>/<to>``, payload bytes from rank to neighbor since the process started.
+      Ranks exchange these numbers once per validation.
     * Among the hyperparameters, under ``comm_report``: the strategy, the world size and the number of trained parameters.
     """
 
@@ -79,12 +80,13 @@ def _ledger(trainer: Trainer) -> Ledger | None:
 
 
 def _of_all_ranks(trainer: Trainer, ledger: Ledger) -> dict[str, torch.Tensor]:
-    """Waiting of each rank, and bytes from each rank to its neighbors."""
+    """Waiting and total bytes of each rank, and bytes from each rank to its neighbors."""
     sent = [ledger.neighbors[j] for j in range(trainer.world_size)]
-    own = torch.tensor([trainer.global_rank, ledger.stall_s, *sent], dtype=torch.float64)
+    own = torch.tensor([trainer.global_rank, ledger.stall_s, ledger.total, *sent], dtype=torch.float64)
     rows = trainer.strategy.all_gather(own.to(trainer.strategy.root_device)).reshape(-1, len(own)).tolist()
     found: dict[str, torch.Tensor] = {}
-    for rank, stall, *links in rows:
+    for rank, stall, total, *links in rows:
         found[f"comm/stall_s/{rank:.0f}"] = exact(stall)
+        found[f"comm/total_bytes/{rank:.0f}"] = exact(total)
         found |= {f"comm/sent/{rank:.0f}/{j}": exact(nbytes) for j, nbytes in enumerate(links) if nbytes}
     return found

@@ -42,6 +42,9 @@ def _add_options(parser: OneLine) -> None:
         help="variation of bandwidths between ranks: standard deviation of their logarithm (log-normal, with the median --mbit)",
     )
     parser.add_argument(
+        "--validate_every", type=int, default=0, help="steps between validations or checkpoints; 0 for none"
+    )
+    parser.add_argument(
         "--lr", type=float, help="peak of a cosine schedule, for methods that use the learning rate (qsr)"
     )
 
@@ -56,7 +59,10 @@ def comparison(asked: Request) -> str:
     plain = Plan([Sync(what=Gradients(bucket_mb=0))])
     every = forecast(plain, n, model.shapes, steps, link, seconds, model.buffers)
     rate = None if lr is None else lambda t: 0.5 * lr * (1.0 + math.cos(math.pi * t / steps))
-    mine = forecast(asked.plan, n, model.shapes, steps, link, seconds, model.buffers, lr=rate)
+    validate_every = asked.given.get("validate_every", 0)
+    mine = forecast(
+        asked.plan, n, model.shapes, steps, link, seconds, model.buffers, lr=rate, validate_every=validate_every
+    )
     lines = [f"{model_size(model.shapes)}, {n} ranks, {steps} steps of {_span(seconds)}, {_speed(links)}", ""]
     lines += _table(asked.name, mine, every)
     formula = closed_form(asked.plan, n, model.shapes, link, seconds) if not model.buffers and lr is None else None
@@ -95,27 +101,28 @@ def _table(name: str, mine: Forecast, every: Forecast) -> list[str]:
     both = (mine, every)
     rows = [
         ("", [name, "all-reduce every step"]),
-        ("bytes per rank", [as_bytes(max(cost.bytes)) for cost in both]),
-        ("  per step", [as_bytes(cost.bytes_per_step) for cost in both]),
+        ("bytes per rank", [as_bytes(cost.total_bytes) for cost in both]),
+        ("  means of replicas", [as_bytes(cost.mean_bytes) for cost in both]),
+        ("  syncs per step", [as_bytes(cost.bytes_per_step) for cost in both]),
         ("  largest step", [as_bytes(cost.peak_step_bytes) for cost in both]),
-        ("time", [as_seconds(cost.seconds) for cost in both]),
-        ("  of it waiting", [as_seconds(cost.stall_s) for cost in both]),
-        ("  per step", [as_seconds(cost.seconds / cost.steps) for cost in both]),
+        ("time", [as_seconds(cost.total_seconds) for cost in both]),
+        ("  of it waiting", [as_seconds(cost.stall_s + cost.mean_seconds) for cost in both]),
+        ("  per step", [as_seconds(cost.total_seconds / cost.steps) for cost in both]),
         ("extra memory", [as_bytes(sum(cost.memory.values())) for cost in both]),
     ]
     return [f"{label:<20}{a:>16}{b:>24}" for label, (a, b) in rows]
 
 
 def _verdict(mine: Forecast, every: Forecast) -> list[str]:
-    sent, others = max(mine.bytes), max(every.bytes)
+    sent, others = mine.total_bytes, every.total_bytes
     if not others:
         return []
-    if not sent:
+    if not max(mine.bytes):
         return [
             "",
             f"nothing is sent in {mine.steps} steps: give more --steps, or more frequent rounds, such as --sync_every",
         ]
-    faster = f", {every.seconds / mine.seconds:.4g} times as fast" if mine.seconds else ""
+    faster = f", {every.total_seconds / mine.total_seconds:.4g} times as fast" if mine.total_seconds else ""
     return ["", f"{others / sent:.4g} times fewer bytes{faster}"]
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.comm.link import Link
+from lightning_dopt.comm.link import Link, one_per_rank
+from lightning_dopt.forecast.means import Means, changed_at_end, differing
 from lightning_dopt.forecast.sized import META, SizedEngine
 from lightning_dopt.forecast.world import AllRanks
 from lightning_dopt.plan import Plan
@@ -44,10 +45,24 @@ class Forecast:
     where parts of a sync use different ones, that of most bytes."""
     reasons: Mapping[str, str]
     """By sync, the reason for the first of :attr:`transports`, for the largest message if there are several (buckets, dtypes)."""
+    mean_bytes: int = field(default=0, kw_only=True)
+    """Bytes that a rank sends to average replicas that differ, for validations, checkpoints and the final model."""
+    mean_seconds: float = field(default=0.0, kw_only=True)
+    """Virtual time of these means."""
+
+    @property
+    def total_bytes(self) -> int:
+        """Bytes of the busiest rank in the whole run, with the means; ranks that start with equal weights send nothing more."""
+        return max(self.bytes) + self.mean_bytes
+
+    @property
+    def total_seconds(self) -> float:
+        """Virtual time with the means; validations and saves themselves take none."""
+        return self.seconds + self.mean_seconds
 
     @property
     def bytes(self) -> list[int]:
-        """Payload bytes that each rank sends in all."""
+        """Payload bytes that each rank sends for the syncs, as in ``comm/bytes``."""
         return [ledger.bytes for ledger in self.ledgers]
 
     @property
@@ -70,12 +85,15 @@ def forecast(
     buffers: int = 0,
     dtype: torch.dtype = torch.float32,
     lr: Callable[[int], float] | None = None,
+    *,
+    validate_every: int = 0,
 ) -> Forecast:
     """Compute the cost of ``steps`` optimizer steps of a plan, end of training included.
 
     Runs the engine over tensors that have a shape and no content. Order and sizes of messages and the waiting are those of a
     real run; bytes and times equal those of :class:`~lightning_dopt.Simulation` exactly. Not counted are the flags of mixed
-    precision and measurements of the consensus. Messages of a budget are assumed to keep their first size
+    precision and other messages of a few bytes. Means of the replicas are counted apart (:attr:`Forecast.total_bytes`).
+    Messages of a budget are assumed to keep their first size
     (:attr:`Forecast.replanned`), and a schedule that measures (``Drifted``) to sync whenever it may, which costs most.
 
     Args:
@@ -90,6 +108,7 @@ def forecast(
         dtype: Type of the parameters.
         lr: Learning rate after so many completed steps, for schedules that read it (``QSR``); with ``None`` their rounds are
             as short as they get.
+        validate_every: Optimizer steps between two validations or checkpoints of the mean model; 0 means none.
 
     Raises:
         ValueError: a plan that does not suit ``n``, parameters it does not find, or a number out of range.
@@ -97,6 +116,7 @@ def forecast(
     check_int("forecast", "steps", steps, 1)
     check_int("forecast", "buffers", buffers, 0)
     check_int("forecast", "n", n, 1)
+    check_int("forecast", "validate_every", validate_every, 0)
     each = [float(step_seconds)] if isinstance(step_seconds, (int, float)) else list(step_seconds)
     if len(each) not in (1, n) or min(each) < 0:
         raise ValueError(f"forecast(step_seconds={step_seconds!r}): must be one number of at least 0, or {n} of them")
@@ -104,7 +124,9 @@ def forecast(
     named = {name: torch.empty(tuple(shape), dtype=dtype, device=META) for name, shape in parameters.items()}
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
     memory, peak = engine.memory(), 0
-    for _ in range(steps):
+    means = Means(engine, one_per_rank("forecast", link, n) or [Link()])
+    for step in range(1, steps + 1):
+        rounds = engine.rounds()
         before = [rank.ledger.bytes for rank in world.ranks]
         world.run(engine.before_step())
         world.run(engine.perturb())
@@ -112,8 +134,13 @@ def forecast(
         world.run(engine.on_gradients())
         world.run(engine.after_step())
         peak = max(peak, world.most_since(before))
+        validated = validate_every > 0 and step % validate_every == 0
+        if validated:
+            means.add(differing(engine, rounds))
     before = [rank.ledger.bytes for rank in world.ranks]
+    not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean
     world.run(engine.finish())
+    means.add(differing(engine, rounds) & not_averaged)
     ranks = world.ranks if len(world.ranks) == n else world.ranks * n
     return Forecast(
         n=n,
@@ -127,6 +154,8 @@ def forecast(
         memory=memory,
         transports=engine.transports(),
         reasons=engine.reasons(),
+        mean_bytes=means.bytes,
+        mean_seconds=means.seconds,
     )
 
 

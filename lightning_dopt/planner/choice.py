@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.forecast import Shapes
 from lightning_dopt.forecast.closed_form import closed_form
@@ -56,6 +57,13 @@ class Candidate:
     """Loss relative to DDP after as many steps; ``None`` if nothing was measured."""
     steps: int
     """Optimizer steps of the run."""
+    final_bytes: int = field(default=0, kw_only=True)
+    """Bytes of the mean that makes the final model, if replicas differ at the end."""
+
+    @property
+    def total_bytes(self) -> float:
+        """Bytes that a rank sends in the whole run, without validations and checkpoints."""
+        return self.steps * self.bytes_per_step + self.final_bytes
 
     @property
     def plan(self) -> Plan:
@@ -250,17 +258,20 @@ def plan_of(method: str, options: Options) -> Plan:
 def candidate(method: str, options: Options, run: Run) -> Candidate:
     """Forecast the cost and the loss of a method, which must be one that :func:`choose` considers."""
     plan, loss = plan_of(method, options), evidence.GRADIENTS.get(method)
+    final = 0
     if loss is None:
         count = sum(math.prod(shape) for shape in run.parameters.values())
         every, overlap, codec = options["sync_every"], options.get("overlap", 0), options["codec"]
         pictures = any(len(shape) == 4 for shape in run.parameters.values())  # of a 2D convolution
         loss = evidence.local_steps(run.n, count, run.steps, int(every), int(overlap), str(codec), pictures)
+        if method != "diloco" or run.steps % int(every):  # right after a round of DiLoCo replicas are equal
+            final = all_reduce_bytes(4 * count, run.n)
     else:
         plan = in_one_message(plan)
     cost = closed_form(plan, run.n, run.parameters, run.link, run.step_seconds)
     assert cost is not None
     seconds = cost.seconds_per_step + _waiting(options, run.jitter_seconds)
-    return Candidate(method, options, seconds, cost.bytes_per_step, loss, run.steps)
+    return Candidate(method, options, seconds, cost.bytes_per_step, loss, run.steps, final_bytes=final)
 
 
 def _waiting(options: Options, jitter_seconds: float) -> float:

@@ -18,7 +18,7 @@ def report(choice: Choice) -> str:
     for candidate in (choice.best, *choice.candidates):
         kinds.setdefault((candidate.method, candidate.options.get("codec")), candidate)
     rows = sorted(kinds.values(), key=choice.candidates.index)
-    table = ["   " + _row("", "time/step", "sent/step", "loss against DDP", "time to DDP's loss")]
+    table = ["   " + _row("", "time/step", "sent/step", "sent in all", "loss against DDP", "time to DDP's loss")]
     table += [("-> " if candidate is choice.best else "   ") + _cells(candidate) for candidate in rows]
     lines = [f"Python   {choice.best.python}", f"YAML     {choice.best.yaml}"]
     return "\n".join([_run(choice.run), "", *table, "", f"why: {choice.why}", "", *lines])
@@ -49,7 +49,7 @@ def _cells(candidate: Candidate) -> str:
     label = candidate.method
     if "sync_every" in options:
         label += f" {options['codec']}, every {options['sync_every']} steps"
-    cost = as_seconds(candidate.seconds_per_step), as_bytes(candidate.bytes_per_step)
+    cost = as_seconds(candidate.seconds_per_step), as_bytes(candidate.bytes_per_step), as_bytes(candidate.total_bytes)
     if loss is None:
         return _row(label, *cost, "not measured", "not known")
     low, _, high = candidate.seconds_to_loss()
@@ -57,8 +57,8 @@ def _cells(candidate: Candidate) -> str:
     return _row(label, *cost, percent, _span(low, high))
 
 
-def _row(label: str, step: str, sent: str, loss: str, total: str) -> str:
-    return f"{label:<40}{step:>10}{sent:>12}{loss:>19}{total:>21}"
+def _row(label: str, step: str, sent: str, in_all: str, loss: str, total: str) -> str:
+    return f"{label:<40}{step:>10}{sent:>12}{in_all:>13}{loss:>19}{total:>21}"
 
 
 def _span(low: float, high: float) -> str:

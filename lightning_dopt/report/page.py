@@ -61,7 +61,7 @@ def _sections(runs: Sequence[Run], palette: Sequence[str], link: Link | None) ->
     speed = "" if link is None else f"{link.mbit:g} Mbit/s and {link.ms:g} ms" if link.mbit else f"{link.ms:g} ms"
     axes: list[tuple[str, str, tuple[Unit, ...], list[Series]]] = [
         ("Loss against steps", "", STEPS, [run.steps for run in runs]),
-        ("Loss against bytes", "Payload that a rank has sent.", BYTES, [run.sent for run in runs]),
+        ("Loss against bytes", "All that a rank has sent, without headers.", BYTES, [run.sent for run in runs]),
         ("Loss against time", "As measured.", SECONDS, [run.seconds for run in runs]),
         (
             f"Loss against time over {speed}",
@@ -76,16 +76,18 @@ def _sections(runs: Sequence[Run], palette: Sequence[str], link: Link | None) ->
 
 
 def _between_ranks(runs: Sequence[Run], palette: Sequence[str]) -> list[Any]:
-    """Charts of the distance between replicas and of the waiting of each rank, as far as they were logged."""
+    """Charts of the distance between replicas and of the waiting and the bytes of each rank, as far as they were logged."""
     distances = {k: [(float(x), y) for x, y in run.distance] for k, run in enumerate(runs) if run.distance}
     waited = {k: run.waited for k, run in enumerate(runs) if run.waited}
+    sent = {k: run.sent_by_rank for k, run in enumerate(runs) if run.sent_by_rank}
     made = []
     if distances:
         made.append(charts.curves("distance of replicas from their mean", STEPS, distances, palette))
-    if waited:
-        unit = fitting(SECONDS, max(max(each.values()) for each in waited.values()))
-        scaled = {k: {rank: value / unit.size for rank, value in each.items()} for k, each in waited.items()}
-        made.append(charts.bars("time spent waiting for messages", unit.name, scaled, palette))
+    for title, units, values in (("time spent waiting for messages", SECONDS, waited), ("sent in all", BYTES, sent)):
+        if values:
+            unit = fitting(units, max(max(each.values()) for each in values.values()))
+            scaled = {k: {rank: value / unit.size for rank, value in each.items()} for k, each in values.items()}
+            made.append(charts.bars(title, unit.name, scaled, palette))
     return made
 
 

@@ -60,7 +60,7 @@ class Run:
     val: Series = field(default_factory=Series)
     """Validation loss."""
     sent: Series = field(default_factory=Series)
-    """Payload bytes sent by a rank so far."""
+    """Bytes sent by a rank so far."""
     sent_is_estimated: bool = False
     """Whether :attr:`sent` comes from the formula of a ring all-reduce."""
     seconds: Series = field(default_factory=Series)
@@ -75,6 +75,10 @@ class Run:
     """Bytes sent from a rank to another."""
     notes: tuple[str, ...] = ()
     """What is estimated or missing, and why."""
+    sent_is_partial: bool = field(default=False, kw_only=True)
+    """Whether :attr:`sent` counts the syncs only, since no total was logged."""
+    sent_by_rank: dict[int, float] = field(default_factory=dict, kw_only=True)
+    """All bytes that each rank had sent at the last validation."""
 
     @property
     def steps(self) -> Series:

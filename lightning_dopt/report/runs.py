@@ -110,6 +110,8 @@ def _run(name: str, logged: Metrics, told: Settings, options: Options) -> Run:
         val=val,
         sent=messages.sent,
         sent_is_estimated=messages.estimated,
+        sent_is_partial=messages.partial,
+        sent_by_rank=_by_rank(logged, "comm/total_bytes"),
         seconds=seconds,
         link_seconds=over_link,
         distance=logged.get("consensus/distance", Series()),
@@ -127,12 +129,17 @@ class _Messages:
     latencies: Series
     estimated: bool = False
     note: str = ""
+    partial: bool = False
 
 
 def _messages(logged: Metrics, told: Settings, options: Options, steps: list[int]) -> _Messages:
     """As logged; for DDP, which logs nothing, those of a ring all-reduce of all gradients in every step."""
+    latencies = logged.get("comm/latencies", Series())
+    if "comm/total_bytes" in logged:
+        return _Messages(logged["comm/total_bytes"], latencies)
     if "comm/bytes" in logged:
-        return _Messages(logged["comm/bytes"], logged.get("comm/latencies", Series()))
+        note = "comm/total_bytes was not logged: bytes are comm/bytes, without the start, validations and checkpoints"
+        return _Messages(logged["comm/bytes"], latencies, note=note, partial=True)
     if not told.may_be_ddp:
         return _Messages(Series(), Series(), note="bytes were not logged")
     size, parameters = told.world_size or options.world_size, told.parameters or options.parameters
@@ -170,11 +177,13 @@ def link_seconds(link: Link, seconds: Series, waited: Series, sent: Series, late
 
 def _waited(logged: Metrics) -> dict[int, float]:
     """Seconds by rank; those of rank 0 if no others were logged."""
-    ranks = {
-        int(key[1]): series for name, series in logged.items() if (key := re.fullmatch(r"comm/stall_s/(\d+)", name))
-    }
-    if not ranks and "comm/stall_s" in logged:
-        ranks = {0: logged["comm/stall_s"]}
+    own = {0: logged["comm/stall_s"].values[-1]} if "comm/stall_s" in logged else {}
+    return _by_rank(logged, "comm/stall_s") or own
+
+
+def _by_rank(logged: Metrics, metric: str) -> dict[int, float]:
+    """The last values of ``<metric>/<rank>``."""
+    ranks = {int(key[1]): series for name, series in logged.items() if (key := re.fullmatch(rf"{metric}/(\d+)", name))}
     return {rank: series.values[-1] for rank, series in sorted(ranks.items())}
 
 

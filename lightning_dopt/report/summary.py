@@ -90,6 +90,7 @@ def table(runs: Sequence[Run], found: Sequence[Column], marks: Sequence[str]) ->
 def _cell(column: Column, place: int, run: Run) -> str:
     value = column.values[place]
     text = "-" if value is None else column.written(value)
-    estimated = " (estimated)" if column.title == "Sent per rank" and run.sent_is_estimated else ""
+    if column.title == "Sent per rank":
+        text += " (estimated)" * run.sent_is_estimated + " (syncs only)" * run.sent_is_partial
     best = " class=best" if place in column.best else ""
-    return f'<td{best} data-title="{escape(column.title)}"><span>{text}{estimated}</span></td>'
+    return f'<td{best} data-title="{escape(column.title)}"><span>{text}</span></td>'

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 8 min beside other jobs, of which 1 min is computing (one run)
 # Expected:  val/loss about 1.99, comm/bytes 25 MB (diloco.yaml, the dense model: 1.98, 48 MB)
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

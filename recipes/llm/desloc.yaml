@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 4 min (one run, while others kept both cores busy)
 # Expected:  val/loss about 1.99, comm/bytes 280 MB, of which 191 MB are parameters
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well (load 8 to 12)
 # Wall clock: 2.6 min (one run)
 # Expected:  val/loss about 2.11, comm/bytes 780 MB
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well (load 8 to 12)
 # Wall clock: 2.7 min (one run)
 # Expected:  val/loss about 2.00, comm/bytes 3.1 GB (plain gossip on this ring: 2.11, 1.56 GB)
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 2 min (one run)
 # Expected:  val/loss about 1.81, comm/bytes 573 MB
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 4 min (one run, while others kept both cores busy)
 # Expected:  val/loss of the mean model about 2.25 after 240 steps, comm/bytes 102 MB
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: 4 min beside other runs (one run)
 # Expected:  val/loss about 2.14, comm/bytes of rank 0 359 MB, with four validations, whose activations are not packed
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

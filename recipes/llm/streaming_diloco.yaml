@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 12 min (one run, while others kept both cores busy)
 # Expected:  val/loss about 1.97, comm/bytes 24.5 MB (diloco.yaml, with 8-bit messages: 48 MB)
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well (load 9 to 20)
 # Wall clock: 2.2 min (one run)
 # Expected:  val/acc about 0.958, comm/bytes 17.8 MB (of which 11 in the warm-up)
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -3,6 +3,7 @@
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 1 min (one run)
 # Expected:  val/acc about 0.944, comm/bytes 244 MB
+#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
 
 seed_everything: 0
 trainer:

@@ -1,0 +1,59 @@
+"""The means of all replicas that validations, checkpoints and the end of training need.
+
+A real run compares digests of the weights. A forecast has none, so it follows the plan, and counts a mean where that leaves doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from lightning_dopt.apply import Blocking
+from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.comm.link import Link
+from lightning_dopt.engine import Engine
+from lightning_dopt.engine.build import selected
+
+
+def differing(engine: Engine, rounds_before: Mapping[str, int]) -> set[str]:
+    """Return the parameters that may differ between replicas now.
+
+    A parameter is equal if it has had the mean gradient in every step, or has just been replaced by its mean.
+
+    Args:
+        engine: The engine, after a step or after the end of training.
+        rounds_before: The rounds of each sync before the last step.
+    """
+    n = engine.world.size
+    names = set(engine.parameters) if n > 1 else set()
+    for runner in engine.all_runners:
+        sync = runner.sync
+        always = sync.what.slot == "gradients" and runner.rounds >= engine.step
+        now = sync.what.slot == "parameters" and runner.rounds > rounds_before[runner.label]
+        if (sync.topology.is_mean(n) or sync.topology.one_result) and (always or (now and sync.apply == Blocking())):
+            names.difference_update(selected(sync, engine.parameters))
+    return names
+
+
+def changed_at_end(engine: Engine) -> set[str]:
+    """Return the parameters that the end of training will change, by pending messages or a last sync."""
+    runners = [r for r in engine.runners if r.sync.when.at_end or any(lane.flights for lane in r.lanes)]
+    return {name for r in runners if r.sync.what.slot == "parameters" for name in selected(r.sync, engine.parameters)}
+
+
+class Means:
+    """Adds up the bytes per rank and the time of means, over the slowest of some links."""
+
+    def __init__(self, engine: Engine, links: Sequence[Link]) -> None:
+        self._engine, self._links = engine, links
+        self.bytes = 0
+        self.seconds = 0.0
+
+    def add(self, names: Collection[str]) -> None:
+        """Count one all-reduce of these parameters and the buffers, in float32 or wider."""
+        if not names:
+            return
+        engine, n = self._engine, self._engine.world.size
+        tensors = [*(engine.parameters[name] for name in names), engine.buffers.lane.live]
+        nbytes = sum(tensor.numel() * max(4, tensor.element_size()) for tensor in tensors)
+        self.bytes += all_reduce_bytes(nbytes, n)
+        self.seconds += max(link.all_reduce(nbytes, n) for link in self._links)
