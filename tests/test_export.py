@@ -20,7 +20,7 @@ from trainer_tools import Regressor, on_ranks, regression, trainer
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import RestartPoints
 from lightning_dopt.cli.export import export
-from lightning_dopt.export import KEY
+from lightning_dopt.export import KEY, describe
 
 load_file = pytest.importorskip("safetensors.torch").load_file
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -74,6 +74,21 @@ def test_language_models(strategy: str, lora: int, llama: str, tmp_path: Path) -
     assert model.config.use_cache
     assert model.lm_head.weight is model.model.embed_tokens.weight
     assert transformers.AutoTokenizer.from_pretrained(tmp_path / "out").chat_template == CHATML
+
+
+def test_a_custom_module_with_a_peft_model_that_also_trains_head_and_biases(tmp_path: Path) -> None:
+    import peft
+
+    def base():
+        return transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "base")
+
+    save_model(tmp_path / "base", "gpt2")
+    model = peft.get_peft_model(base(), peft.LoraConfig(r=2, task_type="SEQ_CLS", bias="all"))
+    for parameter in model.parameters():
+        parameter.data += torch.rand_like(parameter) * parameter.requires_grad
+    torch.save({"state_dict": model.state_dict(prefix="net."), KEY: describe(model, prefix="net.")}, tmp_path / "a")
+    run(tmp_path / "a", tmp_path / "out")
+    assert torch.equal(logits(peft.PeftModel.from_pretrained(base(), tmp_path / "out")), logits(model))
 
 
 STRATEGIES = {

@@ -72,7 +72,9 @@ def describe(model: Any, tokenizer: Any = None, *, prefix: str = "model.") -> di
             model.generation_config.to_json_file(Path(folder, "generation_config.json"))
         files = _zipped(Path(folder))
     if adapter is not None:
-        return {"kind": "peft", "prefix": prefix, "files": files}
+        trained = (name for name, parameter in model.named_parameters() if parameter.requires_grad)
+        others = [name for name in trained if ADAPTER not in name.split(".")]  # such as biases
+        return {"kind": "peft", "prefix": prefix, "files": files, "also_trained": others}
     kind = next(cls for cls in type(model).__mro__ if cls.__module__.startswith("transformers."))
     return {"kind": "transformers", "prefix": prefix, "files": files, "class": kind.__name__}
 

@@ -71,7 +71,7 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
     adapter = {
         "base_model.model." + name.removeprefix("base_model.model.").replace(f".modules_to_save.{ADAPTER}", ""): value
         for name, value in state.items()
-        if ADAPTER in name.split(".")
+        if ADAPTER in name.split(".") or name in about.get("also_trained", ())
     }
     if not adapter:
         raise ValueError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
@@ -79,8 +79,9 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
         {name.replace(f".{ADAPTER}", ""): value for name, value in adapter.items()},
         folder / "adapter_model.safetensors",
     )
-    base = json.loads((folder / "adapter_config.json").read_text())["base_model_name_or_path"]
-    return f"peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained({base!r}), FOLDER)"
+    config = json.loads((folder / "adapter_config.json").read_text())
+    base = f"transformers.AutoModelForCausalLM.from_pretrained({config['base_model_name_or_path']!r})"
+    return f"peft.PeftModel.from_pretrained({base if config['task_type'] == 'CAUSAL_LM' else 'base_model'}, FOLDER)"
 
 
 def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
