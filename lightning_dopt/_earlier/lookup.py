@@ -28,8 +28,8 @@ def family(cls: type) -> Iterator[type]:
     """Iterate over a class and all its subclasses, each once."""
     found = [cls]
     for member in found:
-        found += [inner for inner in type.__subclasses__(member) if inner not in found]
-    return iter(found)
+        found += type.__subclasses__(member)
+    return iter(dict.fromkeys(found))
 
 
 def is_ours(thing: object) -> bool:

@@ -49,7 +49,6 @@ class Name(NamedTuple):
 
 NAMES = [
     Name("HubDesk", ("asynchronous", "asynchronous.hub_desk"), "asynchronous:RealTimeHub"),
-    Name("train", ("cli",), "cli.training:train"),
     Name("Median", ("combine.mixing",), "combine:Median"),
     Name("Talk", ("comm", "comm.world"), "comm:Comm"),
     Name("worker_of", ("data", "data.module"), "data:replica_of"),

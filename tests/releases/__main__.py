@@ -1,0 +1,18 @@
+"""``python -m tests.releases names|upgrading|freeze``, from the root of the repository.
+
+names       add new public names and parameters to public_names.json; nothing is changed or removed
+upgrading   write the tables of docs/upgrading.md
+freeze N    write the frozen files of format N that do not exist yet, with the installed package
+"""
+
+import sys
+from importlib import import_module
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[1]))  # trainer_tools
+
+if len(sys.argv) < 2 or sys.argv[1] not in ("names", "upgrading", "freeze"):
+    sys.exit(__doc__)
+command, *arguments = sys.argv[1:]
+del sys.argv[1:]  # LightningCLI would read them
+import_module(f"{__package__}.{command}").main(*arguments)
