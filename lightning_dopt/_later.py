@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -30,6 +31,7 @@ class _Copy:
 
 _queued: list[tuple[Tensor, Act]] = []
 _copies: list[_Copy] = []
+_held: list[list[tuple[Tensor, Act]]] = []
 _MANY = 4096  # without an engine, advance() is never called
 
 
@@ -43,6 +45,24 @@ def read(value: Tensor, act: Act) -> None:
     _queued.append((value.detach().view(-1), act))
     if len(_queued) >= _MANY:
         advance()
+
+
+def check(value: Tensor, act: Act) -> None:
+    """As :func:`read`, for code that may run on a side stream, see :func:`holding`."""
+    if _held and not value.is_cpu:
+        _held[-1].append((value, act))
+    else:
+        read(value, act)
+
+
+@contextmanager
+def holding(numbers: list[tuple[Tensor, Act]]) -> Iterator[None]:
+    """Within the block, :func:`check` only appends to ``numbers``: they cannot be read before the main stream has joined."""
+    _held.append(numbers)
+    try:
+        yield
+    finally:
+        _held.pop()
 
 
 def advance() -> None:
@@ -68,6 +88,19 @@ def flush() -> None:
     """Process all queued numbers, before a checkpoint or the end of training. Waits for the accelerator."""
     advance()
     advance()
+
+
+def copying(numbers: Tensor) -> Callable[[], list[int]]:
+    """Start to copy a vector of integers to the host. Return a function that waits for the copy and returns them."""
+    if numbers.is_meta:  # in a forecast, without values
+        return list
+    host, wait = to_host(numbers)
+
+    def copied() -> list[int]:
+        wait()
+        return host.tolist()
+
+    return copied
 
 
 def to_host(numbers: Tensor) -> tuple[Tensor, Callable[[], None]]:

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor
+
+from lightning_dopt.layouts import Places, overlapping
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _EVEN = 16  # elements; tensors with a multiple of this size come first, so that views stay aligned
 
@@ -123,12 +130,18 @@ class FlatTensors:
     by the same syncs are adjacent, so that a selection consists of one or few lanes. Pass tied tensors once. Complex
     tensors are stored as real numbers, see :func:`real`.
 
+    Tensors with other strides, or with shared memory, are such views only from construction or :meth:`reclaim` until
+    :meth:`hand_back`, see :mod:`lightning_dopt.layouts`.
+
     Args:
         tensors: Names and tensors, in the same order on all ranks.
         selections: The names that each sync selects; they determine the layout.
+        pinned: Names of tensors that stay in their own memory between syncs.
     """
 
-    def __init__(self, tensors: Mapping[str, Tensor], selections: Iterable[Iterable[str]] = ()) -> None:
+    def __init__(
+        self, tensors: Mapping[str, Tensor], selections: Iterable[Iterable[str]] = (), *, pinned: Collection[str] = ()
+    ) -> None:
         self.tensors = dict(tensors)
         chosen = [frozenset(s) for s in selections]
         groups: dict[tuple[torch.dtype, torch.device, tuple[bool, ...]], list[str]] = {}
@@ -140,6 +153,9 @@ class FlatTensors:
             by_buffer.setdefault((dtype, device), []).append(names)
         for (dtype, device), parts in by_buffer.items():
             self._lay_out(dtype, device, parts)
+        slots = {f.name: shaped(f.of(lane.live), self.tensors[f.name]) for lane in self.lanes for f in lane.fields}
+        most_synced = sorted(self.tensors, key=lambda name: -sum(name in s for s in chosen))
+        self.places = Places({name: self.tensors[name] for name in most_synced}, slots, pinned)
 
     def _lay_out(self, dtype: torch.dtype, device: torch.device, parts: list[list[str]]) -> None:
         shapes = {name: real(self.tensors[name].detach()).shape for names in parts for name in names}
@@ -152,15 +168,8 @@ class FlatTensors:
                 fields.append(field)
                 offset += field.numel
             lane = Lane(flat[start : start + offset], fields)
-            for field in fields:
-                self._move(self.tensors[field.name], field.of(lane.live))
             self._groups.append((frozenset(names), lane))
             start += offset
-
-    @staticmethod
-    def _move(tensor: Tensor, view: Tensor) -> None:
-        view.copy_(real(tensor.detach()))
-        tensor.data = shaped(view, tensor)
 
     @property
     def lanes(self) -> list[Lane]:
@@ -189,25 +198,48 @@ class FlatTensors:
         self.select(wanted)
         found = FlatTensors({})
         found.tensors = {name: t for name, t in self.tensors.items() if name in wanted}
+        found.places = self.places
         found._groups = [(group, lane) for group, lane in self._groups if group <= wanted]
         return found
 
     def reclaim(self) -> None:
-        """Move tensors back into the buffers if their storage was replaced, with their new values."""
-        for lane in self.lanes:
-            start, itemsize = lane.live.data_ptr(), lane.live.itemsize  # creating a view per tensor would be slow
-            for field in lane.fields if start else ():  # an empty buffer has no address
-                tensor = self.tensors[field.name]
-                if tensor.data_ptr() != start + field.offset * itemsize and tensor.numel():
-                    self._move(tensor, field.of(lane.live))
+        """Make all tensors contiguous views of the buffers, with their present values, until :meth:`hand_back`."""
+        self.places.gather()
+
+    def hand_back(self) -> None:
+        """Give tensors the strides and the shared memory that they had, unless this is within :meth:`gathered`."""
+        if self.places.special and not self.places.holders:
+            self.places.hand_back()
+
+    @contextmanager
+    def gathered(self) -> Iterator[None]:
+        """Within the block, the lanes hold the tensors. Blocks may be nested."""
+        self.reclaim()
+        self.places.holders += 1
+        try:
+            yield
+        finally:
+            self.places.holders -= 1
+            self.hand_back()
 
     def release(self) -> None:
         """Give each tensor separate memory, so that saving one tensor does not save the whole buffer."""
-        for lane in self.lanes:
-            for field in lane.fields:
-                tensor = self.tensors[field.name]
-                if tensor.data_ptr() == field.of(lane.live).data_ptr():
-                    tensor.data = tensor.data.clone()
+        self.hand_back()
+        shared = overlapping(self.tensors)
+        for name, tensor in self.tensors.items():
+            if tensor.data_ptr() == self.places.slots[name].data_ptr() and name not in shared:
+                tensor.data = tensor.data.clone()
+
+
+def gathered(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Decorate a method that reads or writes the lanes of its object's ``flat``, see :meth:`FlatTensors.gathered`."""
+
+    @wraps(method)
+    def wrapped(owner: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        with owner.flat.gathered():
+            return method(owner, *args, **options)
+
+    return wrapped
 
 
 class FlatGradients:

@@ -22,7 +22,7 @@ from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.engine import equal
-from lightning_dopt.slots import FlatTensors, Lane
+from lightning_dopt.slots import FlatTensors, Lane, gathered
 from lightning_dopt.topology.base import Topology
 
 
@@ -139,8 +139,8 @@ class AsyncGossip:
         self._exchange.start(index)
 
     @torch.no_grad()
+    @gathered
     def _prepare(self, time: float) -> None:
-        self.flat.reclaim()
         if not self._started:
             for lane in self.flat.lanes:
                 start = lane.live.to("cpu", copy=True)
@@ -156,6 +156,7 @@ class AsyncGossip:
         self._messages = [torch.empty_like(state.x) for state in self._states]
 
     @torch.no_grad()
+    @gathered
     def local_step(self) -> None:
         """Add the optimizer's step since the last call to this rank's vector, and copy the result to the parameters.
 
@@ -167,7 +168,6 @@ class AsyncGossip:
         """
         self._check_running("local_step")
         self._exchange.check()
-        self.flat.reclaim()
         with self._lock:
             for lane, state, base in zip(self.flat.lanes, self._states, self._bases, strict=True):
                 self.rule.displace(state, (lane.live.to(state.x.dtype) - base).to("cpu"))
@@ -179,6 +179,7 @@ class AsyncGossip:
         self._exchange.allow(self._index + int((self.steps - self._steps_at_start) * self._per_gradient))
 
     @torch.no_grad()
+    @gathered
     def stop(self) -> None:
         """Finish the exchanges that are due on all ranks, and copy this rank's vector to the parameters. Collective.
 
@@ -196,6 +197,7 @@ class AsyncGossip:
             base.copy_(lane.live)
 
     @torch.no_grad()
+    @gathered
     def average(self) -> float:
         """Set the parameters of all ranks to their mean, and return the previous distance ``sqrt(mean_i ||x_i - mean||^2)``.
 
@@ -284,6 +286,7 @@ class AsyncGossip:
         return out
 
     @torch.no_grad()
+    @gathered
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a state of :meth:`state_dict` on this rank, and set the parameters to it; call it before :meth:`start`.
 

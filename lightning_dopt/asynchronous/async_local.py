@@ -19,13 +19,15 @@ from lightning_dopt.asynchronous.hub_messages import PushCodec
 from lightning_dopt.asynchronous.hub_rules import HubRule
 from lightning_dopt.asynchronous.hub_wire import HUB, HubConnection, push_seed, serve
 from lightning_dopt.asynchronous.real_time_hub import Answer, RealTimeHub
+from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import equal
 from lightning_dopt.pace import LocalSteps
-from lightning_dopt.slots import FlatTensors
+from lightning_dopt.slots import FlatTensors, gathered
 
 _NO_TIMEOUT = timedelta(days=365)  # the hub waits for a worker's next push without a timeout
 
@@ -87,7 +89,8 @@ class AsyncLocal:
         steps = LocalSteps(local_steps) if isinstance(local_steps, int) else local_steps
         check_hub(rule, self.size, steps)
         check_int("AsyncLocal", "total_steps", total_steps, 0)
-        start = [lane.live.detach().to("cpu", lane.message_dtype, copy=True) for lane in self.flat.lanes]
+        with self.flat.gathered():
+            start = [lane.live.detach().to("cpu", lane.message_dtype, copy=True) for lane in self.flat.lanes]
         self.desk = RealTimeHub(Hub(rule, start, self.size, steps), total_steps) if self.rank == HUB else None
         self.steps = 0
         """Local steps taken."""
@@ -99,9 +102,9 @@ class AsyncLocal:
         """Whether the object has a state: after the first :meth:`start` or :meth:`load_state_dict`."""
         self.running = False
         """Whether training is running: between :meth:`start` and :meth:`stop`."""
-        self._all = _member(dist.new_group(backend="gloo", timeout=timeout))
+        self._all = _member(new_group(None, timeout, "gloo"))
         others = [j for j in range(self.size) if j != HUB]
-        pairs = {j: dist.new_group([HUB, j], backend="gloo", timeout=_NO_TIMEOUT) for j in others}
+        pairs = {j: new_group([HUB, j], _NO_TIMEOUT, "gloo") for j in others}
         self._pairs = {j: _member(g) for j, g in pairs.items() if self.rank in (HUB, j)}
         """Groups of the hub and one worker, by the worker's rank: all groups on the hub, one on a worker."""
         self._threads: list[threading.Thread] = []
@@ -112,6 +115,7 @@ class AsyncLocal:
     # ------------------------------------------------------------------ the loop
 
     @torch.no_grad()
+    @gathered
     def start(self) -> None:
         """Start a phase on all ranks from the hub's reference: rank 0's parameters at the first start. Collective.
 
@@ -166,7 +170,7 @@ class AsyncLocal:
         self._taken += 1
         if self._taken < self._quota:
             return False
-        self._continue_from(self._exchange(last=False))
+        self._push(last=False)
         return True
 
     @torch.no_grad()
@@ -181,7 +185,7 @@ class AsyncLocal:
         """
         if not self.running:
             raise RuntimeError("AsyncLocal.stop: call start() first")
-        self._continue_from(self._exchange(last=True))
+        self._push(last=True)
         for thread in self._threads:
             thread.join()
         self._threads, self.running = [], False
@@ -200,8 +204,12 @@ class AsyncLocal:
 
     # ------------------------------------------------------------------ a phase
 
+    @gathered
+    def _push(self, last: bool) -> None:
+        with full_precision(self.flat.lanes[0].live.device):
+            self._continue_from(self._exchange(last))
+
     def _continue_from(self, answer: Answer) -> None:
-        self.flat.reclaim()
         for lane, base, reference in zip(self.flat.lanes, self._base, answer.reference, strict=True):
             lane.live.copy_(reference)
             if base is not reference:
@@ -215,7 +223,6 @@ class AsyncLocal:
         payloads: list[Tensor] = []
         seed = push_seed(self.rank, self.pushes)
         if taken:
-            self.flat.reclaim()
             payloads = self.pack.encode(self.pack.messages(self._base), seed)
             self.pushes += 1
         began = time.perf_counter()

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.asynchronous.edges import Matchings
+from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
@@ -65,7 +66,7 @@ class PairExchange:
                 f"PairExchange(matchings=<{matchings.n} ranks>): must be for world size {dist.get_world_size()}"
             )
         self.matchings, self.take, self.give, self.timeout = matchings, take, give, timeout
-        group = dist.new_group(backend="gloo", timeout=_NO_TIMEOUT)
+        group = new_group(None, _NO_TIMEOUT, "gloo")
         assert isinstance(group, dist.ProcessGroup)  # all ranks are members
         self.group = group
         self.rank = dist.get_rank()

@@ -8,6 +8,9 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from lightning_dopt._random import random_state, set_random_state
+from lightning_dopt.compress._precision import StepPrecision
+
 Loss = Callable[[], Tensor]
 Tensors = list[Tensor]
 
@@ -41,6 +44,12 @@ class Losses:
         self.values: dict[str, Tensor] = {}
         """The first values of both losses in this step, ``"lower"`` and ``"upper"``."""
         self._random: list[Tensor] | None = None
+        self._device = self.lower[0].device
+        self._precision = StepPrecision(self._device)  # the engine evaluates the losses, and turns autocast off
+
+    def _evaluate(self, name: str, loss: Loss) -> Tensor:
+        with self._precision.restored():
+            return _checked(name, loss())
 
     def lower_value(self) -> Tensor:
         """``G`` with its graph.
@@ -49,11 +58,11 @@ class Losses:
             ValueError: it is not a scalar, or does not depend on trainable parameters.
         """
         if self._random is None:
-            self._random = _random_state(self.lower)
-            value = _checked("lower_loss", self._lower_loss())
+            self._random = random_state(self._device)
+            value = self._evaluate("lower_loss", self._lower_loss)
         else:
             with self._replayed(), self._unmoved():
-                value = _checked("lower_loss", self._lower_loss())
+                value = self._evaluate("lower_loss", self._lower_loss)
         self.values.setdefault("lower", value.detach())
         return value
 
@@ -73,7 +82,7 @@ class Losses:
             ValueError: ``F`` is not a scalar, or depends on neither.
         """
         with torch.enable_grad(), self._unmoved():
-            value = _checked("upper_loss", self._upper_loss())
+            value = self._evaluate("upper_loss", self._upper_loss)
             self.values.setdefault("upper", value.detach())
             found = torch.autograd.grad(value, [*self.upper, *self.lower], allow_unused=True)
         both = filled(found, [*self.upper, *self.lower])
@@ -82,12 +91,12 @@ class Losses:
     @contextmanager
     def _replayed(self) -> Iterator[None]:
         assert self._random is not None
-        now = _random_state(self.lower)
-        _set_random_state(self._random, self.lower)
+        now = random_state(self._device)
+        set_random_state(self._random, self._device)
         try:
             yield
         finally:
-            _set_random_state(now, self.lower)
+            set_random_state(now, self._device)
 
     @contextmanager
     def _unmoved(self) -> Iterator[None]:
@@ -117,14 +126,3 @@ def _checked(name: str, value: Tensor) -> Tensor:
     if not value.requires_grad:
         raise ValueError(f"{name}: its value depends on no trainable parameter, or was computed without gradients")
     return value.reshape(())
-
-
-def _random_state(tensors: Tensors) -> list[Tensor]:
-    cuda = tensors[0].is_cuda
-    return [torch.get_rng_state(), *([torch.cuda.get_rng_state(tensors[0].device)] if cuda else [])]
-
-
-def _set_random_state(state: list[Tensor], tensors: Tensors) -> None:
-    torch.set_rng_state(state[0])
-    if len(state) == 2:
-        torch.cuda.set_rng_state(state[1], tensors[0].device)

@@ -39,6 +39,9 @@ def workers_command(arguments: Sequence[str]) -> int:
         default=True,
         help="whether to keep a spare process with its imports done, for faster restarts",
     )
+    parser.add_argument(
+        "--own_gpu", type=bool, default=True, help="whether each worker sees only one of the visible GPUs, in turn"
+    )
     given = parser.parse_args(names.options(words[:cut]))
     command = words[cut + 1 :]
     if not command:
@@ -55,7 +58,7 @@ def workers_command(arguments: Sequence[str]) -> int:
     try:
         return supervise(
             command, given.n, given.first, total, given.lighthouse, given.bind, given.host, given.min_workers, given.wait,
-            given.dead_after, given.max_restarts, given.spare,
+            given.dead_after, given.max_restarts, given.spare, own_gpu=given.own_gpu,
         )  # fmt: skip
     except ImportError as error:
         raise BadInputError(f"needs torchft, pip install 'lightning_dopt[elastic]' ({error})") from error

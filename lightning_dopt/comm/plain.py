@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt.comm import outside
+from lightning_dopt.comm.groups import device_of
 
 T = TypeVar("T")
 
@@ -28,11 +29,6 @@ _array: Any = np.empty(0).__reduce__()[0]
 _dtypes = {type(np.dtype(code)) for code in np.typecodes["AllInteger"] + np.typecodes["AllFloat"] + "?SU"}
 torch.serialization.add_safe_globals([type(pathlib.Path()), np.ndarray, np.dtype, _scalar, _array, *_dtypes])
 torch.serialization.add_safe_globals([codecs.encode])  # pickle writes bytes with it, which torch 2.4 refuses
-
-
-def _device(group: dist.ProcessGroup | None) -> torch.device:
-    """Return the device on which a group takes messages."""
-    return torch.device("cpu" if "cpu:" in dist.get_backend_config(group) else "cuda")
 
 
 def pack(value: Any) -> Tensor:
@@ -74,7 +70,7 @@ def broadcast(value: T, source: int, group: dist.ProcessGroup | None = None) -> 
     Raises:
         TypeError: the value is not plain data.
     """
-    mine, device = dist.get_rank() == source, _device(group)
+    mine, device = dist.get_rank() == source, device_of(group)
     data = pack(value) if mine else torch.empty(0, dtype=torch.uint8)
     size = torch.tensor([data.numel()], device=device)
     dist.broadcast(size, source, group=group)
@@ -90,7 +86,7 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
     Raises:
         TypeError: a value is not plain data.
     """
-    data, device = pack(value), _device(group)
+    data, device = pack(value), device_of(group)
     sizes = torch.zeros(dist.get_world_size(group), dtype=torch.int64, device=device)
     sizes[dist.get_rank(group)] = data.numel()
     dist.all_reduce(sizes, group=group)
@@ -105,7 +101,7 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
 
 def send(value: Any, target: int) -> None:
     """Send plain data to a rank, which must call :func:`receive`."""
-    device = _device(None)
+    device = device_of(None)
     data = pack(value).to(device)
     dist.send(torch.tensor([data.numel()], device=device), target)
     dist.send(data, target)
@@ -118,7 +114,7 @@ def receive(source: int) -> Any:
     Raises:
         TypeError: the value is not plain data.
     """
-    device = _device(None)
+    device = device_of(None)
     size = torch.zeros(1, dtype=torch.int64, device=device)
     dist.recv(size, source)
     box = torch.empty(int(size), dtype=torch.uint8, device=device)

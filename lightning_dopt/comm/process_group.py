@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt.comm import groups
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
 from lightning_dopt.comm.host import on_host, to_host
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
@@ -63,7 +64,9 @@ class _Work(Pending):
         if begun is None:
             self.world.ledger.stalled(self.label, time.perf_counter() - start)
         else:  # the accelerator waits, not this process
-            self.world.ledger.stalled_between(self.label, begun, _timed_event(self.device))
+            ended = _timed_event(self.device)
+            self.world.ledger.stalled_between(self.label, begun, ended)
+            self.world.ledger.waits.on_device(ended, Waiting(self.step, f"sync '{self.label}'"))
         if self.world.clock is not None:
             self.world.clock.wait(self.done)
         self.keep = None
@@ -208,9 +211,7 @@ class ProcessGroupWorld(PointToPoint):
         made = group if group is not None else _new_group(None, timeout, backend)
         assert isinstance(made, dist.ProcessGroup)  # every rank belongs to it
         if size > 1:
-            dist.barrier(
-                made
-            )  # NCCL connects all ranks then; in an exchange between neighbors it would wait for the others
+            groups.connect(made)
         self.group = made
         if diagnose is not None:
             self.diagnose = diagnose
@@ -486,7 +487,7 @@ class ProcessGroupWorld(PointToPoint):
 def _new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
     """Create a process group. Collective."""
     with batch_threads() if (backend or dist.get_backend()) == "gloo" else nullcontext():
-        return dist.new_group(ranks, timeout=timeout, backend=backend)
+        return groups.new_group(ranks, timeout, backend)
 
 
 def _cpu_backend(group: dist.ProcessGroup) -> object:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -27,6 +28,19 @@ class Waits:
     """The communication that this rank waits for now."""
     seconds: dict[int, float] = field(default_factory=dict)
     """Seconds waited for each neighbor so far."""
+    _queued: deque[tuple[Any, Waiting]] = field(default_factory=lambda: deque(maxlen=256))
+
+    def on_device(self, event: Any, waiting: Waiting) -> None:
+        """Note that the device waits for a communication until it reaches ``event``, while this process continues."""
+        self._queued.append((event, waiting))
+
+    def oldest(self) -> Waiting | None:
+        """Return the first communication that the device or this process still waits for. Any thread may ask."""
+        return next((waiting for event, waiting in list(self._queued) if not event.query()), self.now)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state without events, which cannot be pickled."""
+        return vars(self) | {"_queued": deque(maxlen=self._queued.maxlen)}
 
     def timed(self, works: Sequence[Any], step: int, label: str, ranks: Sequence[int] = ()) -> list[Any]:
         """Return operations of ``torch.distributed`` that measure how long they are waited for.

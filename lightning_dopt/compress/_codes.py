@@ -103,7 +103,7 @@ def unpack_trits(compressor: Compressor, packed: Tensor, count: int) -> Tensor:
         if largest[0] > 242:
             raise ValueError(f"{compressor!r}: damaged message: a byte is {largest[0]:g}, the largest valid one is 242")
 
-    _later.read(packed.max(), look)
+    _later.check(packed.max(), look)
     size = packed.numel()
     digits = torch.empty(5 * size, dtype=torch.int8, device=packed.device).view(5, -1)
     step = TILE if packed.device.type == "cpu" else size
@@ -159,6 +159,6 @@ def check_below(compressor: Compressor, index: Tensor, below: int) -> None:
             raise ValueError(f"{compressor!r}: damaged message: position {largest[0]:.0f} in {below} elements")
 
     if index.numel():
-        _later.read(index.max(), look)
+        _later.check(index.max(), look)
         if not index.is_cpu:
             index.clamp_(max=below - 1)

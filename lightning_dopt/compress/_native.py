@@ -11,6 +11,7 @@ import hashlib
 import os
 import platform
 import shutil
+import stat
 import subprocess
 import tempfile
 import threading
@@ -43,12 +44,19 @@ def _load() -> None:
     """Load the library if it exists, else start to build it, once."""
     if library().exists():
         try:
-            _state["library"] = ctypes.CDLL(str(library()))
+            _state["library"] = ctypes.CDLL(str(library())) if _is_own(library()) else None
         except OSError:  # of a file system that forbids it, for example
             _state["library"] = None
     elif "build" not in _state:
         _state["build"] = threading.Thread(target=build, name="dopt-build", daemon=True)
         _state["build"].start()
+
+
+def _is_own(path: Path) -> bool:
+    """Whether no other user can have written a file, or can replace it: the cache directory may be shared."""
+    if os.name != "posix":
+        return False
+    return all(s.st_uid == os.getuid() and not s.st_mode & stat.S_IWOTH for s in (path.stat(), path.parent.stat()))
 
 
 @cache
@@ -90,7 +98,7 @@ def at_least(flat: Tensor, threshold: float) -> Tensor | None:
     """Positions of the elements with ``|x| >= threshold``, or NaN, ascending; ``None`` if it is more than one in eight."""
     room = flat.numel() // 8
     found = torch.empty(room, dtype=torch.int64)
-    bits = int(torch.tensor(threshold).view(torch.int32))
+    bits = int(torch.tensor(threshold, dtype=torch.float32).view(torch.int32))
     call = _state["library"]["at_least"]
     call.restype = ctypes.c_int64
     count = call(

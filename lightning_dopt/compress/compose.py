@@ -97,7 +97,7 @@ class Compose(Compressor):
         check_length(self, payload, shape)
         start, count = self._values(shape)
         rest = self.first.payload_bytes(shape) - 4 * count
-        values = torch.zeros(count, device=payload.device)
+        values = torch.zeros(count, dtype=torch.float32, device=payload.device)
         self.second.decode_add(payload[rest:], values, self._scale(count), key(seed, 1))
         return torch.cat([payload[:start], as_bytes(values), payload[start:rest]])
 

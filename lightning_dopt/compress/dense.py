@@ -71,7 +71,7 @@ class _Cast(FlatCompressor):
         """Cast with saturation: an infinity would stay in an error memory forever."""
         largest = torch.finfo(self._dtype).max
         codes = torch.empty_like(flat, dtype=self._dtype)
-        scratch = torch.empty(0, device=flat.device)
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         for first, last, _ in tiles(flat.numel(), 1, flat.device):
             codes[first:last] = torch.clamp(flat[first:last], -largest, largest, out=scratch.resize_(last - first))
         return as_bytes(codes)

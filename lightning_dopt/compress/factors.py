@@ -102,7 +102,7 @@ class Factors(Compressor):
         span = self._span(payload[_SCALE:cut], a, r, key(seed, 1))
         other = self.codec.decode(payload[cut:], (b * r,), seed=key(seed, 2)).view(r, b).T
         largest = section(payload, 0, 1, torch.float32)
-        product = torch.empty(a, b, device=out.device)
+        product = torch.empty(a, b, dtype=torch.float32, device=out.device)
         add_products([product], (span * largest)[None], other[None], 1.0, clear=True)
         target.add_(product.view(out.shape), alpha=weight)
 

@@ -138,7 +138,7 @@ def unpack_ascending(compressor: Compressor, packed: Tensor, k: int, d: int) -> 
     low, high = _split(k, d)
     start = code_bytes(k, low)
     bits = unpack_signs(packed[start:], high) > 0
-    _later.read(bits.sum(), look)
+    _later.check(bits.sum(), look)
     marks = bits.nonzero().view(-1) if bits.is_cpu else _first_marks(bits, k)
     index = marks.sub_(torch.arange(k, device=packed.device)).bitwise_left_shift_(low)
     index.bitwise_or_(unpack_codes(packed[:start], k, low).to(torch.int64))

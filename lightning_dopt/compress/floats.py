@@ -87,8 +87,11 @@ class FP8(FlatCompressor):
         """Scales, then elements."""
         blocks, top = block_count(flat.shape, self.block), torch.finfo(self._dtype).max
         payload = torch.empty(self.payload_bytes(flat.shape), dtype=torch.uint8, device=flat.device)
-        scales, codes = torch.empty(blocks, device=flat.device), payload[self._scale_bytes * blocks :].view(self._dtype)
-        scratch = torch.empty(0, device=flat.device)
+        scales, codes = (
+            flat.new_empty(blocks, dtype=torch.float32),
+            payload[self._scale_bytes * blocks :].view(self._dtype),
+        )
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         row = fused.rows_of(flat, self.block)
         start = row * self.block
         if row:
@@ -186,8 +189,8 @@ class Natural(FlatCompressor):
         start = count * TILE
         if count:
             x, turned = flat[:start].view(count, TILE), dither.tiles(count, TILE, torch.int32)
-            fused.run(fused.naturals, x, torch.tensor(factor), *turned, codes[:start].view_as(x))
-        scratch = torch.empty(0, device=flat.device)
+            fused.run(fused.naturals, x, torch.tensor(factor, dtype=torch.float32), *turned, codes[:start].view_as(x))
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         for first, last, _ in tiles(flat.numel(), 1, flat.device, start):
             x = flat[first:last] if largest <= 2.0**127 else flat[first:last].clamp(-(2.0**127), 2.0**127)
             values = torch.mul(x, factor, out=scratch.resize_(last - first))
@@ -208,7 +211,7 @@ class Natural(FlatCompressor):
         count = fused.rows_of(flat, TILE) if head != 128 and abs(weight) <= 1.0 else 0
         start = count * TILE
         if count:
-            factors = torch.full((count,), weight * power)
+            factors = flat.new_full((count,), weight * power)
             fused.run(fused.add_powers, flat[:start].view(count, TILE), codes[:start].view(count, TILE), factors)
         scratch = torch.empty(0, dtype=torch.promote_types(flat.dtype, torch.float32), device=flat.device)
         for first, last, _ in tiles(flat.numel(), 1, flat.device, start):
@@ -281,7 +284,10 @@ class E3M0(FlatCompressor):
         scales = section(payload, 0, blocks, torch.float32)
         codes = torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
         dither = Dither(seed, flat.device) if self.stochastic else None
-        scratch, gaps = torch.empty(0, device=flat.device), torch.empty(0, dtype=torch.int32, device=flat.device)
+        scratch, gaps = (
+            torch.empty(0, dtype=torch.float32, device=flat.device),
+            torch.empty(0, dtype=torch.int32, device=flat.device),
+        )
         row = self._pack_compiled(flat, scales, codes, dither)
         for first, last, width in tiles(flat.numel(), self.block, flat.device, row * self.block):
             rows = (last - first) // width

@@ -156,7 +156,7 @@ class Packing:
             place = piece.codec.floats_at(piece.shape)
             if place is not None and place[1]:
                 numbers = section(payload, start + place[0], place[1], torch.float32)
-                _later.read(numbers.sum(dtype=torch.float64), partial(_refuse_numbers, piece.codec, refuse))
+                _later.check(numbers.sum(dtype=torch.float64), partial(_refuse_numbers, piece.codec, refuse))
             start += piece.nbytes
 
     def roundtrip(self, value: Tensor, seed: int, own_seed: int) -> Tensor:

@@ -90,7 +90,7 @@ class Blockwise(FlatCompressor):
 
     def _quantize(self, flat: Tensor, steps: Tensor, codes: Tensor, seed: int) -> None:
         """Fill the ``steps`` (float32, one per block) and the ``codes`` (int8, one per element)."""
-        scratch = torch.empty(0, device=flat.device)
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         dither = Dither(seed, flat.device) if self.stochastic else None
         row = self._quantize_compiled(flat, steps, codes, dither)
         for first, last, width in tiles(flat.numel(), self.block, flat.device, row * self.block):
@@ -124,7 +124,7 @@ class Blockwise(FlatCompressor):
             else:
                 noise, turns = dither.tiles(x.numel() // tile, tile, torch.float32)
                 shape = (len(turns), tile // self.block, self.block)
-                top = torch.tensor(float(self._levels))
+                top = torch.tensor(float(self._levels), dtype=torch.float32)
                 fused.run(
                     fused.dithered,
                     x.view(shape),
@@ -150,7 +150,7 @@ class Dither:
     def __init__(self, seed: int, device: torch.device) -> None:
         self._seed, self._calls = seed, 0
         self._base = torch.empty(0, dtype=torch.int16, device=device)
-        self._turned, self._noise = torch.empty_like(self._base), torch.empty(0, device=device)
+        self._turned, self._noise = torch.empty_like(self._base), torch.empty(0, dtype=torch.float32, device=device)
         self._whole = torch.empty(0, dtype=torch.int32, device=device)
 
     def add_to(self, values: Tensor, steps: Tensor | None = None) -> None:

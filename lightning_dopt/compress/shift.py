@@ -66,7 +66,7 @@ class RandomShift(FlatCompressor):
         steps, shifts = section(payload, 0, blocks, torch.float32), self._shifts(blocks, seed, flat.device)
         whole = payload[4 * blocks :].view(torch.int8)
         codes = whole if self.bits == 8 else torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
-        scratch = torch.empty(0, device=flat.device)
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         row = 0
         for first, last, width in tiles(flat.numel(), self.block, flat.device):
             rows = (last - first) // width

@@ -78,7 +78,7 @@ class Sign(FlatCompressor):
         nbytes = self.payload_bytes(flat.shape) // self.bits
         payload = torch.empty(nbytes, dtype=torch.uint8, device=flat.device)
         scales = section(payload, 0, blocks, torch.float32)
-        scratch = torch.empty(0, device=flat.device)
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         self._means(flat, scales, scratch, not flat.is_cpu)
         if flat.is_cpu and not math.isfinite(scales.max()):
             self._means(flat, scales, scratch, True)  # large values overflow when they are summed first

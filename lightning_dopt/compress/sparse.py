@@ -175,7 +175,7 @@ def at_least(flat: Tensor, threshold: float, rare: bool = False) -> Tensor:
     if index is not None:
         return index
     tile = TILE if flat.device.type == "cpu" else max(1, flat.numel())
-    scratch = torch.empty(min(tile, flat.numel()), device=flat.device)
+    scratch = torch.empty(min(tile, flat.numel()), dtype=torch.float32, device=flat.device)
     found = []
     for first in range(0, flat.numel(), tile):
         piece = flat[first : first + tile]

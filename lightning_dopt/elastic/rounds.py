@@ -14,7 +14,9 @@ from lightning_dopt.comm.world import Comm, SyncError
 from lightning_dopt.elastic.world import ElasticWorld
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.slots import gathered
 
 Missed = Literal["keep", "restore"]
 
@@ -65,13 +67,13 @@ class ElasticEngine(Engine):
                 lane.channel.resize()
         self.means = self.plan.means(self.world.size)
 
+    @gathered
     def send(self) -> None:
         """Send the messages of the round that begins at the current step.
 
         Raises:
             SyncError: a member failed; call :meth:`abandon`.
         """
-        self.flat.reclaim()
         with torch.no_grad():
             for runner in self.runners:
                 if runner.sync.when.due(self.step):
@@ -82,6 +84,7 @@ class ElasticEngine(Engine):
                 self.buffers.pack()
                 self.buffer_runner.send(self.step)
 
+    @on_lanes
     def apply_round(self) -> Comm[None]:
         """Apply the results that :meth:`land` has received."""
         for runner in self._pending:
@@ -89,6 +92,7 @@ class ElasticEngine(Engine):
             if runner is self.buffer_runner:
                 self.buffers.unpack()
 
+    @gathered
     def abandon(self, missed: Missed) -> None:
         """Discard the current round and restore the anchors, outer optimizers and codec memories from before it.
 
@@ -105,6 +109,7 @@ class ElasticEngine(Engine):
                 assert lane.anchor is not None
                 lane.lane.live.copy_(lane.anchor)
 
+    @gathered
     def load_shared(self, state: dict[str, Any], missed: Missed) -> None:
         """Load the state that members share from the :meth:`state_dict` of one: step, anchors, outer optimizers, codec state.
 
@@ -142,6 +147,7 @@ class ElasticEngine(Engine):
     def _anchored(self) -> list[LaneRunner]:
         return [lane for runner in self.runners for lane in runner.lanes if lane.anchor is not None]
 
+    @gathered
     def anchors(self) -> list[torch.Tensor]:
         """Return the anchors, in the format of the means of :meth:`consensus`. Does not communicate."""
         own = [lane.live.clone() for lane in self.flat.lanes]

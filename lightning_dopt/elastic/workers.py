@@ -10,7 +10,10 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import cycle
 from typing import Any
+
+import torch
 
 from lightning_dopt.elastic.spare import can_run
 
@@ -18,6 +21,14 @@ POLL = 0.1
 """Seconds between two checks of the processes."""
 SPARE_AFTER = 20.0
 """Seconds after a start until a spare worker is prepared, so that it does not slow down the workers that start."""
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+def visible_gpus() -> list[str]:
+    """Return the GPUs that this process may use, as entries of ``CUDA_VISIBLE_DEVICES``."""
+    if _VISIBLE in os.environ:
+        return [gpu.strip() for gpu in os.environ[_VISIBLE].split(",") if gpu.strip()]
+    return [str(index) for index in range(torch.cuda.device_count())]
 
 
 class Workers:
@@ -35,6 +46,8 @@ class Workers:
         max_restarts: Maximum number of restarts of each worker.
         spare: Whether to keep a spare process with all imports done, which replaces the next worker that fails.
         log: Called with one line for each event.
+        gpus: The GPUs that the workers get in turn, one each, as entries of ``CUDA_VISIBLE_DEVICES``; ``None`` means all that
+            are visible. With none, every worker sees what this process sees.
     """
 
     def __init__(
@@ -47,10 +60,14 @@ class Workers:
         max_restarts: int = 100,
         spare: bool = False,
         log: Callable[[str], None] = lambda line: print(line, file=sys.stderr, flush=True),
+        *,
+        gpus: Sequence[str] | None = None,
     ) -> None:
         self.command, self.total, self.lighthouse, self.host = list(command), total, lighthouse, host
         self.max_restarts, self.log = max_restarts, log
         self.restarts = dict.fromkeys(numbers, 0)
+        self.gpus = dict(zip(numbers, cycle(visible_gpus() if gpus is None else gpus)))
+        """The GPU of each worker. ``Trainer(devices=1)`` takes the first one that it sees."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.finished: set[int] = set()
         self.failed: set[int] = set()
@@ -61,6 +78,8 @@ class Workers:
     def environment(self, number: int) -> dict[str, str]:
         """Return the environment variables of a worker."""
         own = {"DOPT_WORKER": str(number), "DOPT_WORKERS": str(self.total), "TORCHFT_LIGHTHOUSE": self.lighthouse}
+        if number in self.gpus:
+            own[_VISIBLE] = self.gpus[number]
         return {**os.environ, **own} | ({"DOPT_HOST": self.host} if self.host is not None else {})
 
     def start(self, number: int) -> None:
@@ -82,7 +101,9 @@ class Workers:
         """Start a spare worker if there is none and the last start was long enough ago."""
         if self.prepares and self.spare is None and time.monotonic() - self._started > SPARE_AFTER:
             command = [sys.executable, "-m", "lightning_dopt.elastic.spare", *self.command]
-            self.spare = self._begin(command, dict(os.environ), stdin=subprocess.PIPE)
+            # Otherwise an import that asks for CUDA starts it, and the worker's GPU can no longer be chosen.
+            environment = {**os.environ, "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
+            self.spare = self._begin(command, environment, stdin=subprocess.PIPE)
 
     def run(self) -> int:
         """Run until no worker is left. Return 0 if at least one has finished and none failed for good, otherwise 1."""
@@ -194,6 +215,8 @@ def supervise(
     dead_after: float = 5.0,
     max_restarts: int = 100,
     spare: bool = True,
+    *,
+    own_gpu: bool = True,
 ) -> int:
     """Run workers ``first`` to ``first + n - 1`` of ``total`` until they finish, with a lighthouse unless one is given.
 
@@ -210,6 +233,7 @@ def supervise(
         dead_after: Seconds without a heartbeat after which a worker counts as failed.
         max_restarts: Maximum number of restarts of each worker.
         spare: See :class:`Workers`.
+        own_gpu: Whether each worker sees only one of the visible GPUs, in turn. ``False`` leaves the choice to the command.
 
     Returns:
         0 if the run finished, 1 if workers failed for good, 130 if it was interrupted.
@@ -223,7 +247,8 @@ def supervise(
         own = Lighthouse(bind, min_workers, wait, dead_after, host) if lighthouse is None else None
         with own if own is not None else nullcontext():
             address = own.address if own is not None else str(lighthouse)
-            workers = Workers(command, range(first, first + n), total or first + n, address, host, max_restarts, spare)
+            numbers, gpus = range(first, first + n), None if own_gpu else ()
+            workers = Workers(command, numbers, total or first + n, address, host, max_restarts, spare, gpus=gpus)
             workers.log(f"lighthouse: {address}")
             return workers.run()
     except KeyboardInterrupt:

@@ -25,24 +25,31 @@ class ParameterChecks:
     def __init__(self, world: World) -> None:
         self.world = world
 
-    def finite(self, lanes: Sequence[Lane], label: str, step: int) -> None:
+    def finite(self, lanes: Sequence[Lane], label: str, step: int, waits: bool = False) -> None:
         """Check that what is to be sent is finite.
 
-        An accelerator is waited for only if other ranks continue without this one.
+        Args:
+            lanes: What is to be sent.
+            label: Name of the sync.
+            step: For the error.
+            waits: Whether to wait for an accelerator, as is done anyway if other ranks continue without this one.
 
         Raises:
-            FloatingPointError: it is not, and nothing has been sent, so that other replicas stay as they are.
+            FloatingPointError: it is not, and nothing has been sent, so that other replicas stay as they are. Without waiting
+                for an accelerator the error comes two steps later, and says that the parameters were sent.
         """
+        tensors = [lane.live for lane in lanes]
+        now = waits or self.world.links is not None or all(tensor.is_cpu for tensor in tensors)
+        fate = "are not sent" if now else "were sent, so that other replicas may be spoiled, too"
 
         def check(finite: list[float]) -> None:
             if not all(finite):
                 raise FloatingPointError(
-                    f"step {step}, sync '{label}': the parameters of rank {self.world.rank} are not finite and are not "
-                    "sent; lower the learning rate, clip gradients, or skip steps with Plan(on_nonfinite='skip')"
+                    f"step {step}, sync '{label}': the parameters of rank {self.world.rank} are not finite and {fate}; "
+                    "lower the learning rate, clip gradients, or skip steps with Plan(on_nonfinite='skip')"
                 )
 
-        tensors = [lane.live for lane in lanes]
-        if self.world.links is not None or all(tensor.is_cpu for tensor in tensors):
+        if now:
             check([all(is_finite(tensor) for tensor in tensors)])
         else:
             _later.read(torch.stack([tensor.sum(dtype=torch.float64).isfinite() for tensor in tensors]).all(), check)

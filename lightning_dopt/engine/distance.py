@@ -19,14 +19,15 @@ def sketch(vectors: Sequence[Tensor], seed: int, buckets: int = BUCKETS) -> Tens
     """A linear map of the vectors of a replica to ``buckets`` numbers that keeps squared norms on average (a count sketch).
 
     Every coordinate gets a random sign and is added to a bucket. With the same seed all ranks use the same map.
+    The signs are drawn on the host, since the numbers of a GPU's generator depend on the model of the GPU.
     """
     device = vectors[0].device
     total = torch.zeros(buckets, dtype=torch.float64, device=device)
     for k, vector in enumerate(vectors):
-        generator, d = torch.Generator(device).manual_seed(key(seed, k)), vector.numel()
+        generator, d = torch.Generator().manual_seed(key(seed, k)), vector.numel()
         rows = -(-d // buckets)
         signed = torch.zeros(rows * buckets, dtype=torch.promote_types(vector.dtype, torch.float32), device=device)
-        signs = torch.randint(0, 2, (d,), generator=generator, dtype=torch.int8, device=device)
+        signs = torch.randint(0, 2, (d,), generator=generator, dtype=torch.int8, device="cpu").to(device)
         torch.mul(vector, signs.mul_(2).sub_(1), out=signed[:d])
         total += signed.view(rows, buckets).sum(0, dtype=torch.float64)
     return total

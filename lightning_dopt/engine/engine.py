@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -16,6 +16,7 @@ from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt._random import key
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.corrections.base import Context
 from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.channel import Channel
@@ -28,6 +29,7 @@ from lightning_dopt.engine.inner import InnerOptimizers, Shards
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.mean import MeanReplica
+from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.plan import Plan
@@ -74,6 +76,8 @@ class Engine(EngineState):
         name: Put before the labels of the syncs, where several engines share a world.
         optimizers: The inner optimizers, for corrections that use their options or take steps in their place.
         shards: The sharded parameters, if ``parameters`` are this rank's shards of them.
+        pinned: Names of parameters that stay in their own memory between syncs, such as cuDNN's recurrent weights. Strides, and
+            memory that parameters share with each other, are kept anyway.
 
     Raises:
         ValueError: the plan does not suit the number of ranks, or selects nothing.
@@ -99,6 +103,8 @@ class Engine(EngineState):
         name: str = "",
         optimizers: Sequence[Optimizer] = (),
         shards: Shards | None = None,
+        *,
+        pinned: Collection[str] = (),
     ) -> None:
         plan.check(world.size)
         if world.links is not None:
@@ -111,7 +117,8 @@ class Engine(EngineState):
         self.lr = lr or _no_lr
         self.groups = [list(g) for g in gradient_groups] if gradient_groups is not None else [list(self.parameters)]
         chosen = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
-        self.flat = flat if flat is not None else FlatTensors(self.parameters, [*chosen, *self.groups])
+        self.flat = flat if flat is not None else FlatTensors(self.parameters, [*chosen, *self.groups], pinned=pinned)
+        self.flat.places.optimizers = optimizers
         self.means = plan.means(world.size)
         self.mean = MeanReplica(world, self.means)
         state = optimizer_state or _no_state
@@ -129,6 +136,7 @@ class Engine(EngineState):
         """Make everything that runs the plan."""
         self.plan, world = plan, self.world
         context, sync_buffers, offload, prefix = self._setting
+        self.flat.reclaim()
         self.corrections = [c.bind(context) for c in plan.corrections]
         if any(c.directs for c in plan.corrections):
             self.inner.follow(self.corrections)
@@ -137,7 +145,7 @@ class Engine(EngineState):
         )
         self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
         self.positions = build.positions
-        device = self.flat.lanes[0].live.device
+        device = self._device = self.flat.lanes[0].live.device
         self.half = self.half_class(
             plan, self.parameters, self.groups, world, self.corrections, device, self.gradients, self.between
         )
@@ -149,6 +157,9 @@ class Engine(EngineState):
         self.checks = self.checks_class(world)
         self._rounds = Rounds(build, self.schedule, self.checks, self.buffers)
         self._buffer_host, self.buffer_runner = build.averaged_buffers() if sync_buffers else (None, None)
+        self._buffers_first = plan.overlaps and world.leave_out is None
+        """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
+        self.flat.hand_back()
 
     def _replace_plan(self, plan: Plan) -> None:
         self.close()
@@ -165,8 +176,8 @@ class Engine(EngineState):
     # ------------------------------------------------------------------ one optimizer step
 
     def run(self, comm: Comm[Any]) -> Any:
-        """Drive one of the methods below on this rank."""
-        with torch.no_grad():
+        """Drive one of the methods below on this rank, without autocast."""
+        with torch.no_grad(), full_precision(self._device):
             try:
                 return self.world.run(comm)
             except BaseException:
@@ -298,6 +309,7 @@ class Engine(EngineState):
         self.step += steps
         self.world.step = self.step
 
+    @on_lanes
     def before_step(self) -> Comm[None]:
         """Before the forward pass of an optimizer step (its first micro-batch): syncs of order ``cta`` and ``awc``.
 
@@ -329,6 +341,7 @@ class Engine(EngineState):
         """
         return max((correction.passes for correction in self.corrections), default=1)
 
+    @on_lanes
     def perturb(self, group: int = 0) -> Comm[None]:
         """After the first backward of a step that takes two passes: what is sent in between, then move the parameters.
 
@@ -350,6 +363,7 @@ class Engine(EngineState):
         self.half.close()
         self.inner.close()
 
+    @on_lanes
     def on_gradients(self, scale: float | None = None, group: int = 0) -> Comm[None]:
         """After backward, before clipping and the optimizer: corrections, then gradient syncs.
 
@@ -361,29 +375,39 @@ class Engine(EngineState):
         Raises:
             FloatingPointError: with ``on_nonfinite="raise"``, if the gradients of a rank are not finite: on all ranks.
         """
-        return self.half.run(self.step + 1, scale, group)
+        yield from self.half.run(self.step + 1, scale, group)
+        if self._rounds.drift.in_parameters:
+            names = [field.name for runner in self.gradients[group] for field in runner.fields]
+            yield from self._rounds.drift.parameters(names, self.step + 1)
 
+    @on_lanes
     def after_step(self) -> Comm[None]:
         """After the optimizer step (also one that loss scaling skipped): the tick."""
         self.count()
         step = self.step
         for correction in self.corrections:
             correction.on_stepped()
-        if self.communicates(step):
+        if self.communicates(step) and (self.runners or self.corrections or self.plan.compare_every):
             self.flat.reclaim()
         if self.plan.compare_every and step % self.plan.compare_every == 0 and self.world.size > 1:
             yield from self._compare(step)
         yield from self.schedule.measure(step)
+        if self._buffers_first:
+            yield from self._average_buffers(step)
         for runner in self.runners:
             yield from self._rounds.tick(runner, step)
             if any(c.rechosen() for c in self.corrections):
                 for other in self.all_runners:
                     if other.sync.what.slot in ("parameters", "gradients"):
                         other.renew()
+        if not self._buffers_first:
+            yield from self._average_buffers(step)
+        self.world.end_round()
+
+    def _average_buffers(self, step: int) -> Comm[None]:
         host = self._buffer_host
         if self.buffer_runner is not None and host is not None and self.schedule.due(host, step):
             yield from self._rounds.average_buffers(self.buffer_runner, step)
-        self.world.end_round()
 
     def _compare(self, step: int) -> Comm[None]:
         """Check that the parameters of all ranks are equal to the last bit; see :class:`~lightning_dopt.Plan`."""
@@ -413,6 +437,7 @@ class Engine(EngineState):
         coming = range(self.step + 1, int(steps) + 1)
         return not any(self.schedule.may_be_due(r.sync, step) for step in coming for r in runners)
 
+    @on_lanes
     def finish(self) -> Comm[None]:
         """After the last step: apply what is in flight, then run the syncs that are due at the end."""
         _later.flush()
@@ -429,6 +454,7 @@ class Engine(EngineState):
 
     # ------------------------------------------------------------------ views and state
 
+    @on_lanes
     def consensus(
         self, label: str = "consensus", take: Callable[[Lane, Tensor], None] | None = None
     ) -> Comm[tuple[Tensor, list[Tensor]]]:
@@ -447,6 +473,7 @@ class Engine(EngineState):
         ``means`` the mean of each lane of :attr:`flat` (none with ``take``), then of the buffers' message. Costs one all-reduce
         of the model and one of a number (counted as overhead).
         """
+        self.flat.reclaim()
         return self.mean.consensus(self.flat.lanes, self.buffers, label, take)
 
     def average(self, names: Sequence[str]) -> Comm[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -79,10 +80,11 @@ class Flight:
         return {"step": self.step, "own": self.own, "sent": self.sent, "result": self._result}
 
     @classmethod
-    def from_state_dict(cls, state: dict[str, object]) -> Flight:
-        """The complete result of a checkpoint."""
-        flight = cls(_complete(), int(state["step"]))  # type: ignore[call-overload]
-        flight.own, flight.sent, flight._result = state["own"], state["sent"], state["result"]  # type: ignore[assignment]
+    def from_state_dict(cls, state: Mapping[str, Any], device: torch.device | None = None) -> Flight:
+        """The complete result of a checkpoint, on ``device``; ``None`` leaves its tensors where they are."""
+        flight = cls(_complete(), int(state["step"]))
+        tensors = (state[name] for name in ("own", "sent", "result"))
+        flight.own, flight.sent, flight._result = (None if t is None else t.to(device) for t in tensors)
         return flight
 
 

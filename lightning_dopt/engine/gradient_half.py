@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import torch
 from torch import Tensor
 
 from lightning_dopt import _later
+from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import nonfinite
@@ -62,7 +63,9 @@ class GradientHalf:
         """Steps that ``on_nonfinite="skip"`` has skipped."""
         self.step = 0
         self.carries = self._carries()
-        """Whether all ranks learn in every step if one of them :attr:`asks`. An accelerator would have to be waited for."""
+        """Whether all ranks learn in every step if one of them :attr:`asks`; on an accelerator they learn it a step later."""
+        self._said: Callable[[], list[int]] = list
+        """Returns what ranks said in the step before, which an accelerator has copied to the host meanwhile."""
         self.asks = False
         """Whether this rank asks all others to agree on something after this step."""
         self.asked = False
@@ -184,7 +187,7 @@ class GradientHalf:
     def _carries(self) -> bool:
         world, groups = self.world, range(len(self.groups))
         every = all(self.runners) and (self.guarded or all(map(self._shares, groups)))
-        return every and world.size > 1 and world.links is None and self.among is world and self.device.type == "cpu"
+        return every and world.size > 1 and world.links is None and self.among is world
 
     def _shares(self, group: int) -> bool:
         """Whether all ranks have the same gradients after the syncs, so that they must agree on which parameters have one."""
@@ -212,7 +215,7 @@ class GradientHalf:
         if self.carries:
             said[self.world.rank] = _NEW * (present != self._present[group]) + _ASKS * self.asks
             self._present[group] = present
-        flags = torch.tensor(said + present, dtype=torch.uint8, device=self.device)
+        flags = upload(said + present, torch.uint8, self.device)
         if bad is not None and bad is not nonfinite.FINITE:
             flags[self.world.rank] += bad.to(self.device)
         if size == 1 or not gradients:  # without gradient syncs it is this rank's own affair
@@ -224,9 +227,13 @@ class GradientHalf:
         flags = told[: self.world.size]
         if not self.carries:
             return flags
-        said = flags.tolist()
+        if flags.is_cpu:
+            said = flags.tolist()
+            self._quiet[group] = not any(said) and len(self.runners[group]) == 1 and self.runners[group][0].in_place
+        else:
+            said = self._said()
+            self._said = _later.copying(flags)
         self.asked = self.asked or any(flag >= _ASKS for flag in said)
-        self._quiet[group] = not any(said) and len(self.runners[group]) == 1 and self.runners[group][0].in_place
         return flags & _BAD
 
     def used(self, gradients: Sequence[GradientRunner], told: Tensor | None) -> list[bool] | None:

@@ -11,9 +11,10 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.slots import FlatGradients
+from lightning_dopt.slots import Field, FlatGradients
 
 
 class GradientRunner:
@@ -60,6 +61,11 @@ class GradientRunner:
             lane.in_place and lane.anchor is None and lane.channel.sums and lane.lane.numel
             for lane in self.runner.lanes
         )
+
+    @property
+    def fields(self) -> list[Field]:
+        """The tensors of all buckets."""
+        return [field for copy in self.copies for field in copy.lane.fields]
 
     @property
     def step(self) -> int:
@@ -111,16 +117,16 @@ class GradientRunner:
     def _send_next(self) -> None:
         k = self.order[self._sent]
         self._sent += 1
-        with torch.no_grad():
+        live = self.copies[k].lane.live
+        with torch.no_grad(), full_precision(live.device):
             self.copies[k].gather()
             if self.guarded and self.watching:
-                self.nonfinite = silence_bucket(self.copies[k].lane.live) | self.nonfinite.to(
-                    self.copies[k].lane.live.device
-                )
+                bad = silence_bucket(live)
+                self.nonfinite = bad if self.nonfinite is FINITE else bad | self.nonfinite.to(live.device)
                 if self.undo:
                     self.runner.lanes[k].channel.keep()
             if self._speaks is not None and self._sent == len(self.order):
-                first = self.copies[k].lane.live[:1]
+                first = live[:1]
                 self._first = first.clone()
                 if self._speaks():
                     first.fill_(math.nan)

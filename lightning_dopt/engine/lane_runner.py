@@ -306,7 +306,7 @@ class LaneRunner:
         if self.optimizer is not None:
             self.optimizer.load_state_dict(state["optimizer"])
         self.channel.load(state["channel"])
-        self.flights = [Flight.from_state_dict(f) for f in state["flights"]]
+        self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])
         late = state.get("late")
         self.late = None if late is None else late.to(self.lane.live.device, copy=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.checks import ParameterChecks
+from lightning_dopt.engine.drift import Drift
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.engine.sync_runner import SyncRunner
@@ -23,6 +24,7 @@ class Rounds:
 
     def __init__(self, builder: Builder, schedule: Due, checks: ParameterChecks, buffers: FlatBuffers) -> None:
         self.builder, self.schedule, self.checks, self.buffers = builder, schedule, checks, buffers
+        self.drift = Drift(builder.plan, builder.world, builder.flat)
 
     def tick(self, runner: SyncRunner, step: int) -> Comm[None]:
         """After the optimizer's update: run the round of this step, or apply what is due of earlier ones."""
@@ -47,9 +49,14 @@ class Rounds:
             return
         if apply.at_next_send:  # it is waited for in this step anyway, and its memory must be settled
             yield from runner.land()
+        drifts, at_once = self.drift.in_anchors(runner), apply.delay == 0 and not apply.at_next_send
+        if drifts and not at_once:  # afterwards it would wait behind the message
+            yield from self.drift.anchors(runner, step)
         self.send(runner, step)
         if apply.delay == 0:
             yield from runner.apply(step)
+        if drifts and at_once:
+            yield from self.drift.anchors(runner, step)
 
     def send(self, runner: SyncRunner, step: int) -> None:
         """Start a round.
@@ -58,7 +65,8 @@ class Rounds:
             FloatingPointError: parameters are not finite; nothing is sent, so that other replicas stay as they are.
         """
         if runner.sync.what.slot == "parameters" and self.builder.plan.on_nonfinite != "ignore":
-            self.checks.finite([lane.lane for lane in runner.lanes], runner.label, step)
+            rare = runner.sync.when.period != 1  # in every step the host must stay ahead of an accelerator
+            self.checks.finite([lane.lane for lane in runner.lanes], runner.label, step, rare)
         runner.send(step)
 
     def _average(self, runner: SyncRunner, step: int) -> Comm[None]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from lightning_dopt import _later
 from lightning_dopt.comm.world import Pending
 
 
@@ -30,17 +31,21 @@ class SideStream:
     def __init__(self, device: torch.device) -> None:
         self._on = functions_of(device)
         self._stream = self._on.Stream()
+        self._numbers: list[tuple[torch.Tensor, _later.Act]] = []
 
     @contextmanager
     def work(self) -> Iterator[None]:
         """Run the operations within on this stream."""
         self._stream.wait_stream(self._on.current_stream())
-        with self._on.stream(self._stream):
+        with self._on.stream(self._stream), _later.holding(self._numbers):
             yield
 
     def join(self) -> None:
-        """Let the current stream wait for this one."""
+        """Let the current stream wait for this one, and queue the checks of numbers that were computed here."""
         self._on.current_stream().wait_stream(self._stream)
+        for value, act in self._numbers:
+            _later.read(value, act)
+        self._numbers.clear()
 
     def waiting(self, pending: Pending) -> Pending:
         """The same transfer, waited for by this stream."""

@@ -39,15 +39,17 @@ def due(engine: Engine) -> bool:
 @contextmanager
 def without_own(engine: Engine) -> Iterator[None]:
     """Context manager that sets the parameters to the result of the last round without this rank; use it right after the round."""
-    saved = [(runner.lane.live, runner.lane.live.clone()) for runner, _ in _lanes(engine)]
+    with engine.flat.gathered():
+        saved = [(runner.lane.live, runner.lane.live.clone()) for runner, _ in _lanes(engine)]
     try:
-        with torch.no_grad():
+        with torch.no_grad(), engine.flat.gathered():
             for runner, state in _lanes(engine):
                 runner.lane.live.add_(state["away"].to(runner.lane.live.dtype))
         yield
     finally:
-        for live, before in saved:
-            live.copy_(before)
+        with engine.flat.gathered():
+            for live, before in saved:
+                live.copy_(before)
 
 
 def report(engine: Engine, error: float) -> None:

@@ -205,7 +205,7 @@ class _SizedBuilder(Builder):
 class _SizedChecks(ParameterChecks):
     """Assume that parameters are finite and equal."""
 
-    def finite(self, lanes: Sequence[Lane], label: str, step: int) -> None:
+    def finite(self, lanes: Sequence[Lane], label: str, step: int, waits: bool = False) -> None:
         """See :meth:`ParameterChecks.finite`."""
 
     def equal(self, lanes: Sequence[Lane], label: str, step: int) -> Comm[None]:

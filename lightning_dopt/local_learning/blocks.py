@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from lightning_dopt._checks import check_int
 from lightning_dopt._part import as_part
 from lightning_dopt.local_learning.heads import Heads
-from lightning_dopt.local_learning.layers import layers_of
+from lightning_dopt.local_learning.layers import Layer, layers_of
 from lightning_dopt.local_learning.rules import LocalRule
 from lightning_dopt.pipeline import Stage, StageWithHead, cut
 from lightning_dopt.pipeline.balance import balanced
@@ -38,18 +40,14 @@ class LocalBlocks:
         self, network: nn.Module, cuts: int | Sequence[int | str], example: Tensor, rule: LocalRule | str = "auglocal"
     ) -> None:
         self.rule = as_part("LocalBlocks", "rule", rule, LocalRule)
-        if isinstance(cuts, int):
-            layers = layers_of(network, example)
-            if check_int("LocalBlocks", "cuts", cuts, 1) > len(layers):
-                raise ValueError(f"LocalBlocks(cuts={cuts}): the network has only {len(layers)} layers")
-            starts = [layers[k].name for k in balanced([layer.saved for layer in layers], cuts)]
-        else:
-            starts = [stage.names[0] for stage in cut(network, at=cuts, example=example)[1:]]
-            layers = layers_of(network, example, starts)
-        self.blocks = cut(network, at=starts, example=example)
-        """The blocks, in order."""
+        with _default_device(example.device):
+            starts, layers = _starts(network, cuts, example)
+            self.blocks = cut(network, at=starts, example=example)
+            """The blocks, in order."""
         names = [layer.name for layer in layers]
-        self.heads = Heads(self.rule.heads(layers, [names.index(start) - 1 for start in starts]))
+        with _default_device(torch.device("cpu")):  # a seed gives the same heads on every kind of device
+            heads = Heads(self.rule.heads(layers, [names.index(start) - 1 for start in starts]))
+        self.heads = heads.to(example.device)
         """The auxiliary heads, one for each block except the last one; none with rules that need none."""
         self.constants: dict[Any, Tensor] = {}
         """Fixed random matrices of the rule."""
@@ -90,3 +88,19 @@ class LocalBlocks:
             found: Tensor = done.value
             return found
         raise RuntimeError("LocalRule.step: must yield once")
+
+
+def _starts(network: nn.Module, cuts: int | Sequence[int | str], example: Tensor) -> tuple[list[str], list[Layer]]:
+    """The names of the layers that begin a block after the first one, and all layers."""
+    if not isinstance(cuts, int):
+        starts = [stage.names[0] for stage in cut(network, at=cuts, example=example)[1:]]
+        return starts, layers_of(network, example, starts)
+    layers = layers_of(network, example)
+    if check_int("LocalBlocks", "cuts", cuts, 1) > len(layers):
+        raise ValueError(f"LocalBlocks(cuts={cuts}): the network has only {len(layers)} layers")
+    return [layers[k].name for k in balanced([layer.saved for layer in layers], cuts)], layers
+
+
+def _default_device(device: torch.device) -> AbstractContextManager[object]:
+    """Create tensors on ``device``. In ``configure_model`` Lightning makes the GPU the default, before it moves the weights."""
+    return nullcontext() if torch.empty(0).device == device else device

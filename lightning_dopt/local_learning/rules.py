@@ -14,6 +14,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from lightning_dopt._checks import check_float, check_int
 from lightning_dopt._part import Part
+from lightning_dopt._random import forked_random, random_state, set_random_state
 from lightning_dopt.local_learning.heads import AuxiliaryHead
 from lightning_dopt.local_learning.layers import Layer
 from lightning_dopt.pipeline.handover import loss_with_gradients
@@ -171,7 +172,7 @@ class ForwardGradient(AugLocal):
         trained: dict[Tensor, Tensor | None] = {}
         random = []
         for block, head in zip(blocks.blocks, blocks.heads, strict=False):
-            random.append(_random_state(x.device))
+            random.append(random_state(x.device))
             outputs.append(block(x))
             x = outputs[-1].detach()
             given = x.clone().requires_grad_()
@@ -181,7 +182,7 @@ class ForwardGradient(AugLocal):
             guess, *gradients = _gradients(value, [given, *parameters])
             guesses.append(torch.zeros_like(x) if guess is None else guess)
             trained |= dict(zip(parameters, gradients, strict=True))
-        random.append(_random_state(x.device))
+        random.append(random_state(x.device))
         last = blocks.blocks[-1]
         output = last(x)
         changes = [
@@ -205,22 +206,15 @@ def _along(guess: Tensor, error: Tensor, change: Tensor) -> Tensor:
 
 def _change(blocks: Sequence[nn.Module], x: Tensor, direction: Tensor, random: Sequence[Any]) -> Tensor:
     """The derivative of the output of blocks when their input moves in a direction; with the dropout of their own forward."""
-    devices = [x.device] if x.is_cuda else []
     attention = sdpa_kernel(SDPBackend.MATH)  # the others have no derivatives forwards
-    with torch.no_grad(), torch.random.fork_rng(devices), forward_ad.dual_level(), attention:
+    with torch.no_grad(), forked_random(x.device), forward_ad.dual_level(), attention:
         moving = forward_ad.make_dual(x.detach().clone(), direction)  # type: ignore[no-untyped-call]
         for block, state in zip(blocks, random, strict=True):
-            torch.set_rng_state(state[0])
-            if x.is_cuda:
-                torch.cuda.set_rng_state(state[1], x.device)
+            set_random_state(state, x.device)
             buffers = {name: buffer.clone() for name, buffer in block.named_buffers()}  # running statistics count once
             moving = functional_call(block, buffers, (moving,))
         change = forward_ad.unpack_dual(moving).tangent  # type: ignore[no-untyped-call]
     return torch.zeros_like(moving) if change is None else change
-
-
-def _random_state(device: torch.device) -> tuple[Tensor, Tensor | None]:
-    return torch.get_rng_state(), torch.cuda.get_rng_state(device) if device.type == "cuda" else None
 
 
 def _sum(one: Tensor | None, other: Tensor | None) -> Tensor | None:

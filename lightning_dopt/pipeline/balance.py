@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_dopt._random import forked_random
 from lightning_dopt.comm import plain
 from lightning_dopt.pipeline.batches import tensors
 from lightning_dopt.pipeline.stage import Unit
@@ -99,8 +100,8 @@ def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:
 
 def _wait(args: Any) -> None:
     device = next((t.device for t in tensors(args)), None)
-    if device is not None and device.type == "cuda":
-        torch.cuda.synchronize(device)
+    if device is not None and device.type not in ("cpu", "meta"):
+        getattr(torch, device.type).synchronize(device)
 
 
 @contextmanager
@@ -108,7 +109,7 @@ def _unchanged(model: nn.Module, example: Tensor) -> Iterator[None]:
     """Restore the buffers and the random number generators, which forwards change."""
     before = [(buffer, buffer.clone()) for buffer in model.buffers()]
     try:
-        with torch.random.fork_rng(devices=[example.device] if example.is_cuda else []):
+        with forked_random(example.device):
             yield
     finally:
         for buffer, value in before:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt.comm import Ledger, SyncError
+from lightning_dopt.comm.groups import connect, device_backend, new_group
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.comm.world import Pending
@@ -25,7 +26,7 @@ BOTH = "cpu:gloo,cuda:nccl"
 
 def backends(default: str) -> str:
     """The backends of a pipeline's process group, given those of the default group."""
-    return BOTH if "nccl" in default else "gloo"
+    return f"cpu:gloo,{device_backend()}" if "nccl" in default else "gloo"
 
 
 class PendingReceive(Pending):
@@ -148,8 +149,10 @@ class ProcessP2P(P2P):
                 f"Pipeline(backend={dist.get_backend(group)!r}): needs 'gloo', or '{BOTH}' for torch's engine on GPUs"
             )
         super().__init__(dist.get_rank(group), dist.get_world_size(group))
-        made = group if group is not None else dist.new_group(timeout=timeout, backend=backends(dist.get_backend()))
+        made = group if group is not None else new_group(None, timeout, backends(dist.get_backend()))
         assert isinstance(made, dist.ProcessGroup)  # every rank is in the group
+        if self.size > 1 and device_backend(made) is not None:
+            connect(made)
         self.group = made
         self.ranks = dist.get_process_group_ranks(made)
         """The global rank of each rank in the group."""

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._random import key
+from lightning_dopt._random import forked_random, key
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.pipeline.batches import cut_batch, samples, tensors
 from lightning_dopt.pipeline.checker import message_of
@@ -305,7 +306,8 @@ class Runner:
                     f"gave {tuple(known.shape)} and {known.dtype} before"
                 )
         link, memory, info = self._link(what, pipe, boundary, m, run)
-        payload = link.encode(tensor.detach(), memory, info)
+        with full_precision(tensor.device):
+            payload = link.encode(tensor.detach(), memory, info)
         self.p2p.isend(peer, self._tag(what, pipe, boundary, m), payload, f"{what}s" if run.train else "evaluation")
 
     def _receive(self, action: Action, run: _Pass) -> Comm[Tensor]:
@@ -329,7 +331,8 @@ class Runner:
         payload = yield self.p2p.irecv(
             peer, self._tag(what, pipe, boundary, m), buffer, f"{what}s" if run.train else "evaluation"
         )
-        return link.decode(payload, spec, memory, info)
+        with full_precision(payload.device):
+            return link.decode(payload, spec, memory, info)
 
     def _link(self, what: str, pipe: int, boundary: int, m: int, run: _Pass) -> tuple[Link, Memory, MessageInfo]:
         if not run.train:
@@ -347,17 +350,9 @@ def _identity(output: Tensor) -> Any:
     return output
 
 
-@contextmanager
-def _random(seed: int, draws: int, stage: int, m: int, device: torch.device) -> Iterator[None]:
+def _random(seed: int, draws: int, stage: int, m: int, device: torch.device) -> AbstractContextManager[None]:
     """Seed dropout by batch, stage and micro-batch: the same in every schedule, and when a batch is repeated."""
-    number = key(seed, draws, stage, m)
-    on_gpu = device.type == "cuda"
-    with torch.random.fork_rng(devices=[device] if on_gpu else []):
-        torch.default_generator.manual_seed(number)
-        if on_gpu:
-            with torch.cuda.device(device):
-                torch.cuda.manual_seed(number)
-        yield
+    return forked_random(device, key(seed, draws, stage, m))
 
 
 def stages_of(program: Program, rank: int, stages: Sequence[nn.Module]) -> dict[tuple[int, int], nn.Module]:

@@ -11,6 +11,7 @@ from torch import nn
 
 from lightning_dopt._checks import check_int
 from lightning_dopt._part import Part, as_part
+from lightning_dopt.comm.groups import device_backend, unsplit
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.dense import Identity
@@ -123,8 +124,9 @@ class ShardCodecs(Part):
         from torch.distributed.device_mesh import init_device_mesh
 
         size = dist.get_world_size()
-        device = "cuda" if "nccl" in dist.get_backend() else "cpu"
-        mesh = init_device_mesh(device, (size // self.node_size, self.node_size), mesh_dim_names=("across", "local"))
+        device, shape = (device_backend() or "cpu").partition(":")[0], (size // self.node_size, self.node_size)
+        with unsplit():
+            mesh = init_device_mesh(device, shape, mesh_dim_names=("across", "local"))
         return mesh.get_group("local"), mesh.get_group("across")
 
 

@@ -3,27 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 
 import torch
 from torch import Tensor
 
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress._wire import as_bytes, section
 from lightning_dopt.compress.base import Compressor
 
 Parts = Sequence[tuple[int, bool]]
 """Layout of a shard: the number of elements of each parameter, and whether they are sent uncompressed."""
-
-
-@contextmanager
-def _default_float32() -> Iterator[None]:
-    """Let codecs compute in float32. With ``precision="bf16-true"`` Lightning changes the default during forward."""
-    before = torch.get_default_dtype()
-    torch.set_default_dtype(torch.float32)
-    try:
-        yield
-    finally:
-        torch.set_default_dtype(before)
 
 
 class Message:
@@ -46,16 +35,15 @@ class Message:
         """Length in bytes."""
         return self.exact * self.dtype.itemsize + (self.compressor.payload_bytes((self.packed,)) if self.packed else 0)
 
-    @_default_float32()
     def pack(self, share: Tensor, seed: int) -> Tensor:
         """Encode a shard (1-D, contiguous) as bytes."""
         pieces = [as_bytes(v) for v in self._pieces(share, exact=True)]
         if self.packed:
             values = self._pieces(share, exact=False)
-            pieces.append(self.compressor.encode(values[0] if len(values) == 1 else torch.cat(values), seed))
+            with full_precision(share.device):  # weights are gathered during forward
+                pieces.append(self.compressor.encode(values[0] if len(values) == 1 else torch.cat(values), seed))
         return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
 
-    @_default_float32()
     def unpack_add(self, payload: Tensor, out: Tensor, seed: int) -> None:
         """Add the decoded shard to ``out`` (1-D, contiguous, any floating point type)."""
         place = 0
@@ -65,10 +53,11 @@ class Message:
         if not self.packed:
             return
         body, targets = payload[self.exact * self.dtype.itemsize :], self._pieces(out, exact=False)
-        if len(targets) == 1:
-            self.compressor.decode_add(body, targets[0], 1.0, seed)
-            return
-        values = self.compressor.decode(body, (self.packed,), torch.promote_types(out.dtype, torch.float32), seed)
+        with full_precision(out.device):
+            if len(targets) == 1:
+                self.compressor.decode_add(body, targets[0], 1.0, seed)
+                return
+            values = self.compressor.decode(body, (self.packed,), torch.promote_types(out.dtype, torch.float32), seed)
         for target, value in zip(targets, torch.split(values, [t.numel() for t in targets]), strict=True):
             target.add_(value)
 

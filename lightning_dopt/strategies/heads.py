@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torchmetrics import Metric
@@ -102,16 +103,22 @@ def give_optimizer_state(checkpoint: State, heads: Heads, state: State) -> None:
     ]
 
 
+def weights_device(module: LightningModule) -> torch.device:
+    """The device of a module's weights. Lightning sets ``module.device`` before it moves them, in ``configure_model`` already."""
+    return next((p.device for p in module.parameters() if not p.is_meta), module.device)
+
+
 def example_of(trainer: Trainer, module: LightningModule, replay: Replay) -> Tensor:
     """An input of the module's network: its ``example_input_array``, or two samples of the first training batch."""
+    device = weights_device(module)
     example = module.example_input_array
     example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
     if not isinstance(example, Tensor):
         random = rng_state()
-        example = replay.inputs(loops.first_batch(trainer, module.device))[:2]
+        example = replay.inputs(loops.first_batch(trainer, device))[:2]
         set_rng_state(random)
     dtype = next((p.dtype for p in module.parameters() if p.is_floating_point()), example.dtype)
-    return example.to(module.device, dtype if example.is_floating_point() else example.dtype)
+    return example.to(device, dtype if example.is_floating_point() else example.dtype)
 
 
 @contextmanager

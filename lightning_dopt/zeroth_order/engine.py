@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._random import key
+from lightning_dopt.comm.groups import device_of
+from lightning_dopt.comm.process_group import ProcessGroupWorld
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.zeroth_order.byte import NOT_FINITE, encode
 from lightning_dopt.zeroth_order.directions import Weights
@@ -131,10 +133,10 @@ class ZerothOrder:
             ValueError: on all ranks, if the two of a direction have had different ``inputs``.
         """
         own = self._message(self.losses)
-        messages = yield self.world.all_gather(self._message(self.losses * math.nan) if calls else own, _LABEL)
+        messages = yield from self._gather(self._message(self.losses * math.nan) if calls else own, _LABEL)
         called = False
         if self._not_finite(messages):
-            messages = yield self.world.all_gather(torch.cat([own, own.new_tensor([calls])]), "calls")
+            messages = yield from self._gather(torch.cat([own, own.new_tensor([calls])]), "calls")
             called, messages = bool(messages[:, -1].any()), messages[:, :-1].contiguous()
         wrong = self._not_finite(messages)
         if wrong:
@@ -150,6 +152,13 @@ class ZerothOrder:
         return called
 
     # ------------------------------------------------------------------ messages
+
+    def _gather(self, message: Tensor, label: str) -> Comm[Tensor]:
+        """Gather messages of the host from all ranks, by way of the device if the world takes no others."""
+        if isinstance(self.world, ProcessGroupWorld) and self.world.size > 1:
+            message = message.to(device_of(self.world.group))
+        rows: Tensor = yield self.world.all_gather(message, label)
+        return rows.cpu()
 
     def _message(self, losses: Tensor) -> Tensor:
         """The slopes as a byte each; with parallel passes the losses of this rank, and the checksum of its inputs."""

@@ -163,7 +163,7 @@ class MoniQua(Memory):
         """Warn if a coordinate is farther away than 0.9 ``theta`` plus the rounding error."""
         stride = max(1, value.numel() // 1024)
         if value.numel():
-            _later.read((value[::stride] - signal[::stride]).abs().amax(), self._warn)
+            _later.check((value[::stride] - signal[::stride]).abs().amax(), self._warn)
 
     def _warn(self, farthest: list[float]) -> None:
         if farthest[0] > 0.9 * self.theta + self.modulus * 2.0 ** -(self.bits + 1):

@@ -18,6 +18,7 @@ from lightning_dopt.pipeline.engines import Engine
 from lightning_dopt.pipeline.torch_schedules import TORCH_SCHEDULES, available
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.processes.devices import refuse_devices
 
 NAME = "PipelineStrategy"
 
@@ -165,14 +166,12 @@ def check_engine(engine: Engine, schedule: Schedule, links: Sequence[Link]) -> N
 
 
 def check_devices(devices: Sequence[torch.device] | None, precision: Any) -> None:
-    """Refuse devices other than CPU and CUDA, and loss scaling.
+    """Refuse devices that ``torch.distributed`` cannot send from, and loss scaling.
 
     Raises:
         ValueError: a device or the precision does not work with a pipeline.
     """
-    kinds = {device.type for device in devices or ()}
-    for kind in kinds - {"cpu", "cuda"}:
-        raise ValueError(f"{NAME}: needs accelerator='cpu' or 'gpu' (CUDA), not {kind!r}")
+    refuse_devices(NAME, devices)
     if getattr(precision, "scaler", None) is not None or getattr(precision, "precision", "") in ("16-mixed", "16-true"):
         raise ValueError("Trainer(precision='16-mixed'): gradients of activations have no loss scale; use 'bf16-mixed'")
 

@@ -20,7 +20,7 @@ from lightning_dopt.strategies.pipeline.replicas import Islands, PipelineReplica
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
 from lightning_dopt.strategies.processes.collectives import Collectives
 from lightning_dopt.strategies.resume.resumable_loader import is_stateful
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
+from lightning_dopt.strategies.resume.rng import portable_state, set_portable_state
 
 
 class PipelineRanks(Collectives):
@@ -101,7 +101,9 @@ class PipelineRanks(Collectives):
         islands = self._islands
         assert islands is not None
         with self._answers("start of random numbers"):
-            set_rng_state(plain.broadcast(rng_state(), islands.ranks(islands.island)[0], islands.pipeline))
+            own = portable_state(self.root_device)
+            first = plain.broadcast(own, islands.ranks(islands.island)[0], islands.pipeline)
+            set_portable_state(first, self.root_device)
 
     # ------------------------------------------------------------------ reductions
 

@@ -11,8 +11,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt.comm import ProcessGroupWorld
+from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine import Engine
+from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.pipeline import Program
 from lightning_dopt.pipeline.p2p import backends
@@ -67,7 +69,7 @@ class Islands:
 
 def _own_group(rows: list[list[int]], timeout: timedelta, backend: str | None) -> dist.ProcessGroup:
     """Create a process group for each row. Returns that of this rank."""
-    made = [dist.new_group(row, timeout, backend) for row in rows]
+    made = [new_group(row, timeout, backend) for row in rows]
     own = made[next(k for k, row in enumerate(rows) if dist.get_rank() in row)]
     assert isinstance(own, dist.ProcessGroup)
     return own
@@ -126,6 +128,7 @@ class PipelineReplicas:
             lr=index.lr,
             optimizer_state=index.state,
             optimizers=optimizers,
+            pinned=pinned_parameters(module),
         )
         if self._engine.passes == 2:
             raise ValueError("PipelineStrategy(plan=...): SAM and Extragradient take two passes, stages take one")

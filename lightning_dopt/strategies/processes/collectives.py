@@ -15,8 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._checks import check_choice, check_duration
-from lightning_dopt.comm import ProcessGroupWorld, outside, plain
+from lightning_dopt.comm import ProcessGroupWorld, groups, outside, plain
+from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.links import OnLostPeer
+from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.strategies.processes import failure
@@ -110,9 +112,20 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
             environment = self.cluster_environment
             starts = environment is not None and not environment.creates_processes_externally
             warn_of_launcher(starts and self.num_processes > 1)
-        self._start_watch(
-            tolerant=self.tolerant, waiting_step=lambda: self.world.waiting_step if self.world is not None else None
-        )
+        self._start_watch(tolerant=self.tolerant, waiting_step=self._waiting_step)
+        if self.root_device.type != "cpu" and groups.device_backend() is not None:
+            self.report_hangs(groups.patience(self.timeout))  # at the timeout NCCL ends the process, and names no rank
+
+    def _waiting(self) -> Waiting | None:
+        """The message of the plan that this rank or its device waits for."""
+        return self.world.ledger.waits.oldest() if self.world is not None else None
+
+    def _waiting_step(self) -> int | None:
+        """The optimizer step of that message."""
+        if self.world is not None and self.world.waiting_step is not None:
+            return self.world.waiting_step
+        waiting = self._waiting()
+        return waiting.step if waiting is not None else None
 
     def _make_groups(self) -> None:
         """Create further process groups, unless they exist."""
@@ -205,7 +218,7 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
             received = lambda: flags  # noqa: E731
         else:
             pending = self._start(
-                torch.tensor(flags, device=self.root_device), lambda v: dist.broadcast(v, 0, async_op=True)
+                upload(flags, torch.int64, self.root_device), lambda v: dist.broadcast(v, 0, async_op=True)
             )
             outside.count_broadcast(8 * len(flags), 0)
             received = lambda: cast("list[int]", pending().tolist())  # noqa: E731
@@ -238,7 +251,10 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
         def wait() -> Tensor:
             began = time.perf_counter()
             with self._answers("agreement between steps"):
-                work.wait()
+                if values.is_cpu:
+                    work.wait()
+                else:  # the values are read next, which would block without a timeout
+                    groups.complete(work, self.timeout)
             if self.world is not None:
                 self.world.ledger.stalled("stop", time.perf_counter() - began)
             return values
@@ -252,8 +268,7 @@ class Collectives(WatchedRanks, WritesWholeFiles, DDPStrategy):
     def report_hangs(self, after: float) -> None:
         """Print which rank the others wait for, once they have waited ``after`` seconds. Ends with ``fit``."""
         if self._watch is not None and self._watch.store is not None:
-            waits = lambda: self.world.ledger.waits.now if self.world is not None else None  # noqa: E731
-            self._watch.on_poll = Hangs(self._watch, waits, after).check
+            self._watch.on_poll = Hangs(self._watch, self._waiting, after).check
 
     def _diagnose(self, label: str, step: int) -> str:
         """Say who is missing after communication has failed, or nothing if that is not known."""

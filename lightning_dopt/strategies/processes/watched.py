@@ -11,6 +11,7 @@ from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.lightning import TrainerFn, TrainerStatus
 from lightning_dopt.strategies.options import KnownOptions
+from lightning_dopt.strategies.processes.devices import OnDevice
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.processes.watch import Watch
 from lightning_dopt.strategies.resume.rank_files import HasStore
@@ -18,7 +19,7 @@ from lightning_dopt.strategies.resume.rank_files import HasStore
 T = TypeVar("T")
 
 
-class WatchedRanks(KnownOptions, HasStore):
+class WatchedRanks(KnownOptions, OnDevice, HasStore):
     """A strategy with a :class:`Watch` during ``fit``, and a :class:`StopSignal` once :meth:`setup` has made one."""
 
     _watch: Watch | None = None

@@ -9,8 +9,10 @@ from typing import Literal
 
 import torch
 
+from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.layouts import conform_states
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.processes.collectives import Collectives
@@ -53,6 +55,14 @@ class Agreement(Collectives):
         """Whether all ranks take the same steps, so that a collective between two steps is possible."""
         return self.world_size > 1 and not self.tolerant
 
+    def on_train_start(self) -> None:
+        """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded."""
+        super().on_train_start()
+        if self.engine is not None:
+            self.engine.flat.reclaim()
+            self.engine.flat.hand_back()
+        conform_states(self.optimizers)
+
     def _trains_alone(self) -> bool:
         """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
         return False
@@ -81,7 +91,7 @@ class Agreement(Collectives):
         """Agree only after a round in which a rank has asked for it. The question travels with what is sent anyway."""
         assert self._changes is not None
         warned = self._signal is not None and self._signal.requeues
-        carrier.asks = stop or warned or trained or bool(self._changes.written)
+        carrier.asks = stop or warned or trained or self._changes.was_written()
 
         def wait() -> bool:
             asked, carrier.asked = carrier.asked, False
@@ -108,9 +118,7 @@ class Agreement(Collectives):
         places = [0] * self.world_size
         places[self.global_rank] = place.at(self.engine.step)
         warned = self._signal is not None and self._signal.requeues
-        own = torch.tensor(
-            [*places, stop, warned, self._changes.trained, 0], dtype=torch.int64, device=self.root_device
-        )
+        own = upload([*places, stop, warned, self._changes.trained, 0], torch.int64, self.root_device)
         own[-1] = self._changes.written
         pending = self._reduce_max(own)
 

@@ -31,6 +31,9 @@ class Changes:
         self._remembers = any(runner.refers for runner in engine.runners)
         self._began: list[Any] = []
         self._ended: list[Any] = []
+        self._copies = (
+            0  # slots of tensors in other memory jump when they are filled, which is no change of the weights
+        )
         self._moved: tuple[list[Any], list[Any]] | None = None  # the weights before and after the last step
         self._nothing = torch.zeros((), dtype=torch.bool, device=engine.flat.lanes[0].live.device)
         self._written = self._nothing
@@ -53,6 +56,10 @@ class Changes:
         """Whether weights were written since :meth:`forget`, and the plan has state that depends on them: one boolean."""
         return self._written
 
+    def was_written(self) -> bool:
+        """Return :attr:`written`. Waits for a device only if weights were compared or written."""
+        return self._written is not self._nothing and bool(self._written)
+
     def write(self) -> None:
         """Note that the user's code has written the weights."""
         self._written = ~self._nothing
@@ -66,20 +73,21 @@ class Changes:
         if not self._remembers:
             return
         self._began = self._sample.take()
-        if self._ended and not self._sample.known_equal(self._began, self._ended):
+        comparable = self._ended and self._copies == self.engine.flat.places.copies
+        if comparable and not self._sample.known_equal(self._began, self._ended):
             step = self._sample.distance(*self._moved) if self._moved is not None else 0.0
             self._written = self._written | (self._sample.distance(self._began, self._ended) > LARGE * step)
 
     def stepped(self) -> None:
         """Remember an optimizer's step. Call it after the step, before communication."""
         if self._remembers and self._began:
-            self._ended = self._sample.take()
+            self._ended, self._copies = self._sample.take(), self.engine.flat.places.copies
             self._moved = self._began, self._ended
 
     def end(self) -> None:
         """Remember the weights at the end of a step in which communication or a correction has changed them."""
         if self._remembers:
-            self._ended = self._sample.take()
+            self._ended, self._copies = self._sample.take(), self.engine.flat.places.copies
 
 
 def _trainable(module: nn.Module) -> list[int]:

@@ -150,6 +150,8 @@ class ConsensusModel:
         """
         if self._swap is None:
             return False
+        self.engine.flat.reclaim()  # the user's code may have replaced their memory
+        self.engine.flat.hand_back()
         written = self._weights() != self._shown
         if written:
             self.known.forget()

@@ -18,6 +18,7 @@ from lightning_dopt.compress import DGC, GrassRows
 from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_free
 from lightning_dopt.engine import Engine, equal
 from lightning_dopt.federated import client_errors
+from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
@@ -109,6 +110,7 @@ def make_engine(
         gradient_groups=index.groups if index.several else None,
         sync_buffers=average_buffers,
         offload=offload,
+        pinned=pinned_parameters(module),
     )
 
 

@@ -39,6 +39,10 @@ class WeightSwap:
 
     def toggle(self) -> None:
         """Exchange the module's weights with those held here."""
+        with self.engine.flat.gathered():
+            self._toggle()
+
+    def _toggle(self) -> None:
         pairs = [(lane.live, away) for lane, away in zip(self.engine.flat.lanes, self.away, strict=True)]
         pairs += list(zip(self.engine.buffers.buffers.values(), self.buffers, strict=True)) if self.buffers else []
         pairs += [(real(tensor.detach()), away) for tensor, away in self.others.items()]

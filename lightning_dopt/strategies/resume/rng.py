@@ -7,16 +7,19 @@ import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
+
+from lightning_dopt._random import random_state, set_random_state
 
 
 def rng_state() -> dict[str, Any]:
     """The state of every global random generator of this process, as plain data.
 
-    Covers Python's ``random``, NumPy's legacy generator if NumPy is imported, torch on CPU, and torch on every CUDA
-    device if CUDA is in use.
+    Covers Python's ``random``, NumPy's legacy generator if NumPy is imported, torch on CPU, and torch on every device
+    of the accelerator that is in use, under the name of its kind, such as ``"cuda"``.
 
     Returns:
         A dictionary of tensors, numbers, strings, lists and dictionaries only, so that a file holding it can be read
@@ -36,15 +39,16 @@ def rng_state() -> dict[str, Any]:
             "has_gauss": int(legacy["has_gauss"]),
             "gauss": float(legacy["gauss"]),
         }
-    if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        state["cuda"] = torch.cuda.get_rng_state_all()
+    kind, functions = _accelerator()
+    if hasattr(functions, "is_initialized") and functions.is_initialized():
+        state[kind] = [functions.get_rng_state(torch.device(kind, k)) for k in range(functions.device_count())]
     return state
 
 
 def set_rng_state(state: dict[str, Any]) -> None:
     """Restore the generators to a state that `rng_state` has returned.
 
-    CUDA devices that only the state or only this process has are ignored.
+    Devices that only the state or only this process has are ignored.
     """
     python = state["python"]
     random.setstate((python["version"], tuple(python["words"]), python["gauss"]))
@@ -55,9 +59,32 @@ def set_rng_state(state: dict[str, Any]) -> None:
         saved = state["numpy"]
         words = np.array(saved["key"], dtype=np.uint32)
         np.random.set_state((saved["bit_generator"], words, saved["pos"], saved["has_gauss"], saved["gauss"]))
-    if "cuda" in state and torch.cuda.is_available():
-        for device, device_state in zip(range(torch.cuda.device_count()), state["cuda"], strict=False):
-            torch.cuda.set_rng_state(device_state.cpu(), device)
+    kind, functions = _accelerator()
+    if kind in state and functions.is_available():
+        for k, device_state in zip(range(functions.device_count()), state[kind], strict=False):
+            functions.set_rng_state(device_state.cpu(), torch.device(kind, k))
+
+
+def portable_state(device: torch.device) -> dict[str, Any]:
+    """As `rng_state`, with the generator of ``device`` only: for another rank, whose device has another index."""
+    state = rng_state()
+    state.pop(_accelerator()[0], None)
+    return state | {"own": random_state(device)}
+
+
+def set_portable_state(state: dict[str, Any], device: torch.device) -> None:
+    """Take over what `portable_state` has returned on another rank."""
+    set_rng_state(state)
+    set_random_state(state["own"], device)
+
+
+@cache
+def _accelerator() -> tuple[str, Any]:
+    """The kind of accelerator that torch has, and the module with its functions; CUDA if it has none."""
+    # Before torch 2.7 the question raises without an accelerator.
+    device = torch.accelerator.current_accelerator() if torch.__version__ >= "2.7" else None
+    kind = "cuda" if device is None else device.type
+    return kind, getattr(torch, kind)
 
 
 class RandomStream:

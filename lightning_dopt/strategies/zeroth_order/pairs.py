@@ -14,7 +14,7 @@ from lightning_dopt._random import key
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
+from lightning_dopt.strategies.resume.rng import portable_state, rng_state, set_portable_state
 
 
 def checksum(value: Any) -> int:
@@ -38,7 +38,7 @@ def inputs(batch: Any, random: Mapping[str, Any], device: torch.device) -> int:
         random: The random state before it, from ``rng_state``.
         device: Of the module. Generators of other devices may differ.
     """
-    own = random["cuda"][device.index or 0] if device.type == "cuda" else None
+    own = random[device.type][device.index or 0] if device.type != "cpu" else None
     return key(checksum(batch), _random(random), checksum(own))
 
 
@@ -47,16 +47,15 @@ def _random(state: Mapping[str, Any]) -> int:
     return key(checksum(state["torch"]), checksum(repr((state["python"], state.get("numpy")))))
 
 
-def share_random_state(rank: int) -> None:
+def share_random_state(rank: int, device: torch.device) -> None:
     """Give ranks 1, 3, ... the random state of the rank before them, unless all are equal already. Collective.
 
-    Python and NumPy begin with other random numbers in every process unless the user sets a seed.
+    Python, NumPy and GPUs begin with other random numbers in every process unless the user sets a seed.
     """
     state = rng_state()
-    state.pop("cuda", None)
-    if len(set(plain.all_gather(_random(state)))) == 1:
+    if len(set(plain.all_gather(inputs((), state, device)))) == 1:
         return
     if rank % 2:
-        set_rng_state(plain.receive(rank - 1))
+        set_portable_state(plain.receive(rank - 1), device)
     else:
-        plain.send(state, rank + 1)
+        plain.send(portable_state(device), rank + 1)

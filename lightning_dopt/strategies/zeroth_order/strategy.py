@@ -65,7 +65,7 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         save: ``"weights"`` writes ordinary checkpoints that also have the log of all updates. ``"updates"`` leaves the weights out:
             such a file has a few bytes for each step, and loads into a module with the weights that the run began with.
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
-        process_group_backend: ``"gloo"``, ``"nccl"``; ``None`` picks by device.
+        process_group_backend: ``"gloo"``, ``"nccl"``; ``None`` picks by device. Slopes always go over gloo.
         start_method: How Lightning starts the processes.
         accelerator: See ``DDPStrategy``.
         parallel_devices: See ``DDPStrategy``.
@@ -151,7 +151,7 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
 
     def _make_groups(self) -> None:
         if self.world is None or self.world.closed:
-            self.world = ProcessGroupWorld(timeout=self.timeout, backend=self._process_group_backend)
+            self.world = ProcessGroupWorld(timeout=self.timeout, backend="gloo")  # slopes are numbers of the host
             self.world.diagnose = self._diagnose
 
     def setup(self, trainer: Any) -> None:
@@ -217,7 +217,7 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         self._checkpoints.resume.on_train_start(self._trainer)
         if self.parallel_passes:
             with self._answers("comparison of random states"):
-                pairs.share_random_state(self.global_rank)
+                pairs.share_random_state(self.global_rank, self.root_device)
         self._follow(module)
 
     def _follow(self, module: LightningModule) -> None:
@@ -250,7 +250,7 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         assert self.steps is not None
         self._follow(module)
         passes = Passes(module, lambda: step(*args, **kwargs))
-        inputs = pairs.inputs(args, passes.random, module.device) if self.parallel_passes else 0
+        inputs = pairs.inputs(args, passes.random, self.root_device) if self.parallel_passes else 0
         self.steps.measure(passes.loss, 1.0 / self._trainer.accumulate_grad_batches, inputs)
         return passes.first
 

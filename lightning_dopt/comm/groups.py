@@ -1,0 +1,89 @@
+"""Process groups on any device: where they take tensors, how to create them, and how long to wait for them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+_MARGIN = 30.0
+"""Seconds before the timeout at which a rank gives up on a device: at the timeout NCCL ends the process."""
+
+
+def device_of(group: dist.ProcessGroup | None = None) -> torch.device:
+    """Return the device on which a group takes messages: the host if it can, otherwise this process's current device."""
+    kinds = [entry.partition(":")[0] for entry in dist.get_backend_config(group).split(",")]
+    return torch.device("cpu" if "cpu" in kinds else kinds[0])
+
+
+def device_backend(group: dist.ProcessGroup | None = None) -> str | None:
+    """Return a group's backend for accelerators, such as ``"cuda:nccl"``; ``None`` if it has only gloo."""
+    entries = dist.get_backend_config(group).split(",")
+    return next((entry for entry in entries if not entry.startswith("cpu:") and not entry.endswith(":gloo")), None)
+
+
+@contextmanager
+def unsplit(backend: str | None = None) -> Iterator[None]:
+    """Within the block, create groups with ``backend``; ``None`` means that of the default group.
+
+    Lightning binds the default group to its GPU. Then torch lets each rank outside a new group split the default group's
+    communicator, whatever the backends are. Members of a gloo group do not split, so NCCL would wait for them for ever, and gloo
+    cannot split at all. So the default group is unbound meanwhile, unless both groups use NCCL.
+    """
+    default: Any = dist.group.WORLD
+    bound = default.bound_device_id
+    if bound is None or (backend != "gloo" and device_backend() is not None):
+        yield
+        return
+    default.bound_device_id = None
+    try:
+        yield
+    finally:
+        default.bound_device_id = bound
+
+
+def new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
+    """Create a process group, as ``torch.distributed.new_group`` does. Collective over all processes."""
+    with unsplit(backend):
+        return dist.new_group(ranks, timeout=timeout, backend=backend)
+
+
+def connect(group: dist.ProcessGroup) -> None:
+    """Wait for all ranks of a group, and let NCCL connect them, each on its current GPU.
+
+    NCCL connects in a group's first operation, which needs all ranks. In ``barrier`` it would guess the GPU from the rank.
+    """
+    backend = device_backend(group)
+    kind = "cpu" if backend is None else backend.partition(":")[0]
+    if kind == "cpu" or not getattr(torch, kind).is_available():
+        dist.barrier(group)
+        return
+    token = torch.zeros(1, dtype=torch.int32, device=kind)
+    dist.all_reduce(token, group=group)
+    token.item()
+
+
+def patience(timeout: timedelta) -> float:
+    """Return the seconds that a rank waits for a device, so that it can name the missing rank before ``timeout``."""
+    seconds = timeout.total_seconds()
+    return seconds - min(_MARGIN, seconds / 2)
+
+
+def complete(work: Any, timeout: timedelta) -> None:
+    """Block until an operation on a device is complete. With NCCL, ``work.wait()`` only makes the device wait.
+
+    Raises:
+        DistBackendError: it is not complete within the :func:`patience` of ``timeout``.
+    """
+    start, limit = time.monotonic(), patience(timeout)
+    while not work.is_completed():
+        waited = time.monotonic() - start
+        if waited > limit:
+            raise dist.DistBackendError(f"the device has not completed the operation within {limit:g} s")
+        time.sleep(min(waited / 100, 0.01))
+    work.wait()

@@ -1,0 +1,97 @@
+"""Notices and undoes the drift of tensors that all ranks compute alike, on accelerators.
+
+Ranks that decode the same messages keep equal anchors, or equal parameters, without ever sending them. That needs equal bits from
+QR, SVD and matrix products, which different models of GPUs do not give.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.combine import Mixing
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.plan import Plan
+from lightning_dopt.slots import FlatTensors, Lane
+
+EVERY = 100
+"""Steps between two comparisons of parameters that syncs of gradients keep equal."""
+LIMIT = 1e-6
+"""The relative distance beyond which ranks are united. Uniting sends the tensors whole, so rounding alone should not cause it."""
+_SAMPLE = 512
+"""Elements of each lane that are compared."""
+_LABEL = "drift"
+
+
+class Drift:
+    """Compares a sample of what must be equal on all ranks, and averages the whole if the samples differ.
+
+    Args:
+        plan: The plan.
+        world: The ranks.
+        flat: The parameters.
+    """
+
+    def __init__(self, plan: Plan, world: World, flat: FlatTensors) -> None:
+        self.plan, self.world, self.flat = plan, world, flat
+        together = world.size > 1 and world.links is None and world.leave_out is None
+        self._active = together and not any(lane.live.is_cpu or lane.live.is_meta for lane in flat.lanes)
+        means = all(s.what.slot == "gradients" and s.topology.is_mean(world.size) for s in plan)
+        private = any(s.codec.codes_values for s in plan) or not all(c.directs for c in plan.corrections)
+        self.in_parameters = self._active and means and not private and not plan.compare_every
+        """Whether parameters are watched. With ``compare_every`` the user has asked for an error instead."""
+        self._warned = False
+
+    def in_anchors(self, runner: SyncRunner) -> bool:
+        """Whether a sync has anchors that are equal on all ranks, and are moved by more than elementwise arithmetic."""
+        sync, size = runner.sync, self.world.size
+        if not (self._active and runner.refers) or any(lane.corrections for lane in runner.lanes):
+            return False
+        own_part = sync.codec.codes_values or (sync.apply.at_next_send and sync.apply.share(size) != 0)
+        equal = sync.topology.is_mean(size) and isinstance(sync.combine, Mixing) and not own_part
+        return equal and not (sync.codec.exact and (sync.outer is None or sync.outer.sharded))
+
+    def anchors(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Unite the anchors of a sync if they have drifted. Each replica keeps its change since its anchor."""
+        pairs = [(lane.anchor, lane.lane.live) for lane in runner.lanes if lane.anchor is not None]
+        if (yield from self._apart([anchor for anchor, _ in pairs], f"step {step}, sync '{runner.label}': anchors")):
+            for anchor, live in pairs:
+                mean = yield from self._mean(anchor.to(live.device, copy=True))
+                live.add_(mean - anchor.to(live.device))
+                anchor.copy_(mean)
+
+    def parameters(self, names: Sequence[str], step: int) -> Comm[None]:
+        """Unite parameters if they have drifted, in every :data:`EVERY` th step."""
+        if step % EVERY or not names:
+            return
+        lanes: list[Lane] = self.flat.select(names)
+        with self.flat.gathered():
+            if (yield from self._apart([lane.live for lane in lanes], f"step {step}: parameters")):
+                for lane in lanes:
+                    lane.live.copy_((yield from self._mean(lane.live.to(lane.message_dtype, copy=True))))
+
+    def _apart(self, vectors: Sequence[Tensor], what: str) -> Comm[bool]:
+        """Whether ranks differ by more than :data:`LIMIT`; the same on all ranks. Waits for the accelerator."""
+        device = self.flat.lanes[0].live.device
+        sample = torch.cat([v[:: (len(v) // _SAMPLE) | 1].to(device, torch.float32) for v in vectors])
+        extremes = yield self.world.all_reduce_max(torch.stack([sample, -sample]), _LABEL)
+        largest, negated_smallest = extremes.cpu().double()
+        distance, norm = float((largest + negated_smallest).norm()), float(largest.norm())
+        if not distance > LIMIT * norm:
+            return False
+        if self.world.rank == 0 and not self._warned:
+            warnings.warn(
+                f"{what} of the ranks have drifted apart, as on different models of GPUs; they are averaged whenever they differ "
+                f"by more than {LIMIT:g} of their norm, which sends them uncompressed",
+                stacklevel=2,
+            )
+        self._warned = True
+        return True
+
+    def _mean(self, value: Tensor) -> Comm[Tensor]:
+        total: Tensor = yield self.world.all_reduce(value, _LABEL, overhead=True)
+        return total.div_(self.world.size)

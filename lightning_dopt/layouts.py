@@ -1,0 +1,177 @@
+"""Tensors that cannot stay contiguous views of a flat buffer: their strides and their sharing belong to the user.
+
+Syncs read every tensor in its slot of the buffer, in the order of its indices. So messages and checkpoints do not depend on the
+layout, and ranks may have different ones. Between syncs, a tensor with other strides (``channels_last``) lies permuted in its slot.
+A tensor that shares memory with another one, or is pinned, lies in the user's memory, and its slot is a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypeGuard
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+
+class Places:
+    """Moves tensors between their slots and the places that the user gave them.
+
+    Args:
+        tensors: The tensors by name. Of two that share memory, the earlier one's value counts after a sync.
+        slots: For each, a contiguous view of the flat buffer with its shape and dtype.
+        pinned: Names of tensors that stay in their own memory, see :func:`pinned_parameters`.
+    """
+
+    def __init__(
+        self, tensors: Mapping[str, Tensor], slots: Mapping[str, Tensor], pinned: Collection[str] = ()
+    ) -> None:
+        self.tensors, self.slots, self.pinned = dict(tensors), dict(slots), frozenset(pinned)
+        self.optimizers: Sequence[Optimizer] = ()
+        """Their fused kernels need states with the strides of the parameters."""
+        self.copies = 0
+        """How often slots have got their values from other memory."""
+        self._locate()
+        self._strides: dict[str, tuple[int, ...]] = {}
+        self._homes: dict[str, Tensor] = {}
+        self._gathered = False
+        self.special = False
+        """Whether some tensors have places of their own."""
+        self.holders = 0
+        """Number of callers that need the tensors in their slots now."""
+        self._take(list(self.tensors))
+
+    def _locate(self) -> None:
+        """Note the addresses of the slots; asking for them in every step would be slow."""
+        self._buffers = {slot.untyped_storage().data_ptr() for slot in self.slots.values()}
+        self._addresses = [(name, t, self.slots[name].data_ptr()) for name, t in self.tensors.items() if t.numel()]
+
+    def gather(self) -> None:
+        """Make every tensor the contiguous view of its slot, with its present values."""
+        away = [name for name, tensor, address in self._addresses if tensor.data_ptr() != address]
+        if away:
+            self._locate()  # share_memory_() moves a whole buffer
+            away = [name for name in away if self.tensors[name].data_ptr() != self.slots[name].data_ptr()]
+            self.copies += bool(away)
+        if self.special and not self._gathered:
+            away = list(dict.fromkeys([*away, *self._strides, *self._homes]))
+            self._strides, self._homes = {}, {}
+        if away:
+            self._take(away)
+
+    def _take(self, names: list[str]) -> None:
+        shared = overlapping(self.tensors)
+        values = {}
+        for name in dict.fromkeys([*names, *shared]):
+            value, slot = self.tensors[name].data, self.slots[name]
+            if name in shared or name in self.pinned:
+                self._homes[name] = value
+            elif value.stride() != slot.stride() and _is_dense(value):
+                self._strides[name] = value.stride()
+            in_other_slot = self._in_buffer(value) and value.data_ptr() != slot.data_ptr()
+            values[name] = value.clone() if in_other_slot else value
+        while values:
+            name, value = values.popitem()  # frees its memory
+            tensor, slot = self.tensors[name], self.slots[name]
+            slot.copy_(value.clone() if self._in_buffer(value) else value)
+            tensor.data = slot
+            if name in self._strides and tensor.is_leaf and _is_strided(tensor.grad):
+                tensor.grad = _like(slot, tensor.grad)
+        self.special = self._gathered = bool(self._strides or self._homes)
+
+    def _in_buffer(self, tensor: Tensor) -> bool:
+        return not tensor.is_meta and tensor.untyped_storage().data_ptr() in self._buffers
+
+    @torch.no_grad()
+    def hand_back(self) -> None:
+        """Give tensors their own strides and memory again; gradients and fused states get the strides, too."""
+        if self._gathered:
+            self._scatter()
+        for name in (*self._strides, *self._homes):
+            tensor = self.tensors[name]
+            if tensor.is_leaf and _is_strided(tensor.grad) and _is_dense(tensor):
+                tensor.grad = _like(tensor, tensor.grad)
+        conform_states(self.optimizers)
+
+    def _scatter(self) -> None:
+        replaced = any(self.tensors[n].data_ptr() != self.slots[n].data_ptr() for n in (*self._strides, *self._homes))
+        values = {name: self.tensors[name].data for name in reversed(self.tensors) if name in self._homes}
+        values = {name: v.clone() if self._in_buffer(self._homes[name]) else v for name, v in values.items()}
+        for name, strides in self._strides.items():
+            value = self.tensors[name].data
+            self.tensors[name].data = value.as_strided(value.shape, strides).copy_(value.clone())
+        for name, value in values.items():
+            self.tensors[name].data = self._homes[name].copy_(value)
+        self._gathered = False
+        if replaced:  # as by the consensus model after training: the slots keep the replica's own weights
+            self._strides, self._homes, self.special = {}, {}, False
+
+
+def overlapping(tensors: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of the tensors whose memory overlaps that of another one."""
+    spans = sorted((str(t.device), t.data_ptr(), _extent(t), name) for name, t in tensors.items() if _has_memory(t))
+    found: set[str] = set()
+    device, end, longest = "", 0, ""
+    for place, start, extent, name in spans:
+        if place == device and start < end:
+            found |= {name, longest}
+        if place != device or start + extent > end:
+            device, end, longest = place, start + extent, name
+    return found
+
+
+def pinned_parameters(module: nn.Module) -> set[str]:
+    """Return the names of the trainable parameters that must stay in their memory.
+
+    These are the weights of recurrent layers on an accelerator, which cuDNN keeps in a buffer of its own, and parameters that share
+    memory with a frozen parameter or a buffer.
+    """
+    parameters = dict(module.named_parameters())
+    recurrent = {id(p) for layer in module.modules() if isinstance(layer, nn.RNNBase) for p in layer.parameters()}
+    names = overlapping(parameters | dict(module.named_buffers()))
+    names |= {name for name, p in parameters.items() if id(p) in recurrent and not p.is_cpu}
+    return {name for name in names if name in parameters and parameters[name].requires_grad}
+
+
+def conform_states(optimizers: Iterable[Optimizer]) -> None:
+    """Give the states of fused optimizers the strides of their parameters: fused kernels pair elements by their address."""
+    for optimizer in optimizers:
+        for parameter in (p for group in optimizer.param_groups if group.get("fused") for p in group["params"]):
+            state = optimizer.state.get(parameter, {})
+            for key, value in state.items():
+                if isinstance(value, Tensor) and value.shape == parameter.shape and _is_dense(parameter):
+                    state[key] = _like(parameter, value)
+
+
+def _like(layout: Tensor, value: Tensor) -> Tensor:
+    """Return ``value`` with the strides of ``layout``."""
+    if value.stride() == layout.stride():
+        return value
+    return value.new_empty_strided(layout.shape, layout.stride()).copy_(value)
+
+
+def _is_strided(gradient: Tensor | None) -> TypeGuard[Tensor]:
+    return gradient is not None and gradient.layout == torch.strided
+
+
+def _has_memory(tensor: Tensor) -> bool:
+    plain = type(tensor.data) is Tensor and tensor.layout == torch.strided
+    return plain and not tensor.is_meta and tensor.numel() > 0
+
+
+def _extent(tensor: Tensor) -> int:
+    """Bytes from the first element of a tensor to the end of its last."""
+    return tensor.itemsize * (
+        1 + sum((n - 1) * stride for n, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    )
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Whether a tensor is a permutation of a contiguous one."""
+    expected = 1
+    for stride, length in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if length != 1 and stride != expected:
+            return False
+        expected *= length
+    return expected > 0
