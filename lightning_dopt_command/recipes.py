@@ -65,7 +65,7 @@ def _file(given: str) -> str:
     in_checkout = re.fullmatch(r"recipes/(.*)\.yaml", given)  # as the head of each file says
     name = in_checkout[1] if in_checkout else given
     if name not in files():
-        raise BadInputError(f"-c {given}: no such file or recipe: {_hint(name)}")
+        raise BadInputError(f"-c {given}: File does not exist, nor a recipe of that name: {_hint(name)}")
     return str(files()[name])
 
 

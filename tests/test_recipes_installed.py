@@ -107,9 +107,9 @@ def test_a_copy_brings_the_sample_data(empty: Path, monkeypatch: pytest.MonkeyPa
     [
         ("recipes copy llm/dilco", "unknown recipe 'llm/dilco': did you mean 'llm/diloco'?"),
         ("recipes copy", "takes no arguments or `copy NAME [--force]`"),
-        ("fit -c diloco", "no such file or recipe: did you mean 'llm/diloco' or 'vision/diloco'?"),
+        ("fit -c diloco", "did you mean 'llm/diloco' or 'vision/diloco'?"),
         ("validate --config=llm/gosip", "did you mean 'llm/gossip'?"),
-        ("tune -c xyz.yaml", "-c xyz.yaml: no such file or recipe: `dopt recipes` lists the recipes"),
+        ("tune -c xyz.yaml", "nor a recipe of that name: `dopt recipes` lists the recipes"),
     ],
 )
 def test_a_wrong_name_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str], words: str, said: str) -> None:
@@ -153,3 +153,18 @@ def test_recipes_import_each_other_by_relative_names() -> None:
     assert not [
         file for file in (ROOT / "recipes").rglob("*.py") if file.stem != "demo" and absolute.search(file.read_text())
     ]
+
+
+def test_the_store_says_which_checkpoint_cannot_be_read(
+    empty: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(empty))
+    Path("cut.ckpt").touch()
+    options = [
+        "--model=lightning.pytorch.demos.boring_classes.BoringModel",
+        "--trainer.devices=1",
+        "--trainer.logger=false",
+    ]
+    with pytest.raises(SystemExit, match="2"):
+        main(["fit", *options, "--trainer.strategy=diloco", "--trainer.max_steps=1", "--ckpt_path=~/cut.ckpt"])
+    assert capsys.readouterr().err.splitlines()[-1].startswith(f"dopt fit: cannot read the checkpoint {empty}/cut.ckpt")

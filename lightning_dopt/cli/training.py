@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import traceback
@@ -12,10 +13,12 @@ from typing import TYPE_CHECKING, Any
 from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-defined]
 
 from lightning_dopt._checks import similar
+from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, one_line
 from lightning_dopt.lightning import PACKAGE, LightningModule, MisconfigurationException, StrategyRegistry
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
+from lightning_dopt.strategies.resume.rank_files import HasStore
 from lightning_dopt_command import BadInputError, recipes
 
 if TYPE_CHECKING or PACKAGE == "lightning":
@@ -51,6 +54,7 @@ class DoptCLI(LightningCLI):
         """See ``LightningCLI``."""
         parser = LightningParser(**{"parser_mode": names.MODE, **kwargs})
         parser.add_argument("-c", "--config", action=ActionConfigFile, help="path of a YAML file; later options win")
+        parser.dump_header = [*(parser.dump_header or []), f"lightning_dopt format {FORMAT}"]
         return parser
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
@@ -66,13 +70,21 @@ class DoptCLI(LightningCLI):
         config = self.config[self.config.subcommand] if self.subcommand else self.config
         checkpoint = getattr(config, "ckpt_path", None)
         words = ("last", "best", "hpc", "registry")
-        if checkpoint and checkpoint not in words and "://" not in checkpoint and not Path(checkpoint).exists():
-            raise BadInputError(f"--ckpt_path={checkpoint}: no such file")
+        missing = None
+        if checkpoint and checkpoint not in words and "://" not in checkpoint:
+            config.ckpt_path = os.path.expanduser(checkpoint)
+            missing = (
+                None if Path(config.ckpt_path).exists() else BadInputError(f"--ckpt_path={checkpoint}: no such file")
+            )
+        if missing and config.trainer.num_nodes == 1:
+            raise missing
         _check_strategy(config.trainer.strategy)
         try:
             super().instantiate_classes()
         except (ValueError, TypeError, ImportError, OSError, RuntimeError, MisconfigurationException) as error:
             raise BadInputError(one_line(str(error))) from error
+        if missing and not isinstance(self.trainer.strategy, HasStore):  # which also looks on the other nodes
+            raise missing
 
 
 def _check_strategy(strategy: object) -> None:
@@ -100,8 +112,16 @@ def train(arguments: Sequence[str] | None) -> None:
             raise
         install = f"pip install 'lightning_dopt[{_EXTRAS[missing[1]]}]'"
         raise BadInputError(f"this recipe needs {missing[1]}: {install}") from error
-    except ValueError as error:
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        if _STRATEGIES not in Path(where.filename).parents or not (where.line or "").startswith("raise ValueError"):
+    except (ValueError, OSError) as error:
+        if not _is_refusal(error):
             raise
-        raise BadInputError(one_line(str(error))) from error  # a strategy has refused the module or the Trainer
+        raise BadInputError(one_line(str(error))) from error
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Whether a strategy has raised an error on purpose: it refuses the module, the Trainer or a checkpoint."""
+    where = traceback.extract_tb(error.__traceback__)[-1]
+    folders = Path(where.filename).parents
+    return _STRATEGIES / "resume" in folders or (
+        _STRATEGIES in folders and (where.line or "").startswith("raise ValueError")
+    )
