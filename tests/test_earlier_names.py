@@ -78,6 +78,15 @@ def test_unknown_names_stay_unknown():
 # ---------------------------------------------------------------------- overrides
 
 
+@pytest.mark.parametrize(("path", "earlier", "present"), table.METHODS)
+def test_an_override_under_the_earlier_name_has_the_present_one(path, earlier, present):
+    base = resolve(path)
+    assert getattr(base, earlier).__wrapped__ is getattr(base, present)
+    with pytest.warns(DeprecationWarning, match=f"use the name {present}"):
+        custom = type("Custom", (base,), {earlier: lambda self: "mine"})
+    assert getattr(custom, present)(None) == "mine"
+
+
 def test_an_override_of_talk_is_called_and_may_call_its_base():
     def halved(self, wire, value, state):
         assert wire.peers is wire.topology

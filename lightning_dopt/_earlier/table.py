@@ -74,6 +74,10 @@ METHODS = [
     ("engine.engine:Engine", "meets", "waits_for_all"),
     ("comm.simulated:SimulatedWorld", "die", "fail"),
     ("asynchronous.edges:Matchings", "neighbours", "neighbors"),
+    ("elastic.rounds:ElasticEngine", "adopt", "load_shared"),
+    ("elastic.rounds:ElasticEngine", "settle", "apply_round"),
+    ("elastic.rounds:ElasticRounds", "landed", "wait"),
+    ("elastic.rounds:ElasticRounds", "tick", "after_step"),
 ]
 """Class, earlier and present name. A subclass may call and override either."""
 
@@ -87,6 +91,8 @@ ATTRIBUTES = [
     ("engine.channel:Channel", "codec_state", "state.codec"),
     ("engine.channel:Channel", "combine_state", "state.combine"),
     ("comm.simulated:SimulatedWorld", "hub", "network"),
+    ("elastic.rounds:ElasticEngine", "sends", "round_begins"),
+    ("elastic.rounds:ElasticEngine", "lands", "round_ends"),
     ("topology.from_file:FromFile", "_inner", "topology"),
 ]
 """Class, earlier name and present path. Pickles are renamed, too."""
@@ -98,6 +104,7 @@ KEYWORDS = [
     ("comm.simulated:SimulatedWorld.__init__", "hub", "network"),
     ("comm.world:World.run", "talk", "comm"),
     ("corrections.base:BoundCorrection.on_round", "speaks", "contributes"),
+    ("elastic.rounds:ElasticRounds.begin", "speaks", "contributes"),
     ("engine.engine:Engine.run", "talk", "comm"),
     *((f"pipeline.links:Link.{name}", "note", "info") for name in ("decode", "encode", "message", "payload_bytes")),
 ]
