@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test check again lint bench gpu docs wheel oldest projects chaos clean
+.PHONY: install run test pretrained check again lint bench gpu docs wheel oldest projects chaos clean
 
 install: $(STAMP)
 
@@ -31,8 +31,11 @@ run: $(STAMP)  ## train a small language model with slow_link and with DDP, side
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
 
-test: $(STAMP)  ## the whole test suite
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest $(PARALLEL)
+test: $(STAMP)  ## the whole test suite, but for the tests that download a model
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "not pretrained" $(PARALLEL)
+
+pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m pretrained --ignore tests/test_main_job.py
 
 # Tests that start no processes and take seconds.
 QUICK := $(addprefix tests/test_,layers.py plan.py qsr.py outer.py later.py ledger.py places.py plain.py samples.py topology_static.py real_time_hub.py whole_files.py)
@@ -62,13 +65,13 @@ docs: $(STAMP)  ## the documentation as a site, in site/
 	$(BIN)/python -m pip install -q -c constraints.txt -e '.[docs]'
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, import it and run the README's blocks
+wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's blocks and both fine-tuning jobs
 	rm -rf build dist .venv-wheel
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
 	.venv-wheel/bin/python -m pip install -q -c constraints.txt torch torchvision
-	.venv-wheel/bin/python -m pip install -q -c constraints.txt "$$(ls dist/*.whl)[test]"
-	cd dist && ../.venv-wheel/bin/python -m pytest -q -p no:cacheprovider -c ../pyproject.toml -o pythonpath= ../tests/test_readme.py
+	.venv-wheel/bin/python -m pip install -q -c constraints.txt "$$(ls dist/*.whl)[finetune,test]"
+	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python -m pytest -q -p no:cacheprovider -c ../pyproject.toml -o pythonpath= ../tests/test_readme.py ../tests/test_main_job.py
 
 oldest: ## the suite on the oldest versions that pyproject.toml claims
 	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest
