@@ -1,7 +1,6 @@
-"""``python -m benchmarks.docs_pictures``: draw the pictures of README and examples from the numbers in ``docs/images/*.json``.
+"""``python -m benchmarks.docs_pictures``: draw the pictures of the docs from the numbers in ``docs/images/*.json``.
 
-Each file names the command that measured it. ``loss_at_20_mbit.json`` holds losses by step and seconds per step over a link of
-20 Mbit/s. torchft's DiLoCo was timed only (280 ms per step, ours 282 ms); it takes the same steps, so both are one line.
+Each file names the command that measured it. The README's picture is that of :mod:`benchmarks.slow_link`.
 """
 
 from __future__ import annotations
@@ -12,31 +11,10 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from benchmarks import two_parts
+from benchmarks import slow_link, two_parts, whole_runs
 
 IMAGES = Path(__file__).resolve().parent.parent / "docs" / "images"
-RED, ORANGE, BLUE = "#c1442e", "#d9902f", "#1b6ca8"
-
-
-def duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
-
-
-def loss_at_20_mbit(found: dict[str, Any]) -> Figure:
-    """Validation loss against time, one line per method."""
-    figure = Figure(figsize=(8, 3.6), layout="constrained")
-    axes = figure.add_subplot()
-    for (name, method), color in zip(found["methods"].items(), (RED, ORANGE, BLUE), strict=True):
-        minutes = [step * method["seconds_per_step"] / 60 for step in found["steps"]]
-        axes.plot(minutes, method["losses"], "o-", color=color, markersize=4, label=name)
-        end = (minutes[-1], method["losses"][-1])
-        axes.annotate(duration(60 * minutes[-1]), end, (6, -4), textcoords="offset points", color=color, weight="bold")
-    axes.set(xlabel="minutes over a link of 20 Mbit/s", ylabel="validation loss", xlim=(0, 13.2))
-    axes.set_title(f"The same {found['steps'][-1]} steps of a small GPT on two ranks", fontsize=11)
-    axes.grid(alpha=0.25)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    return figure
+ORANGE, BLUE = "#d9902f", "#1b6ca8"
 
 
 def heterogeneity(found: dict[str, Any]) -> Figure:
@@ -72,9 +50,10 @@ def time_to_loss(name: str) -> None:
 def main() -> None:
     for name in ("time_to_loss_2", "time_to_loss_4", "pipeline_slow_links"):
         time_to_loss(name)
-    for draw in (loss_at_20_mbit, heterogeneity):
-        numbers = json.loads((IMAGES / f"{draw.__name__}.json").read_text())
-        draw(numbers).savefig(IMAGES / f"{draw.__name__}.png", dpi=130)
+    heterogeneity(json.loads((IMAGES / "heterogeneity.json").read_text())).savefig(
+        IMAGES / "heterogeneity.png", dpi=130
+    )
+    slow_link.picture(whole_runs.read(slow_link.RESULTS)).savefig(slow_link.RESULTS.with_suffix(".png"), dpi=130)
 
 
 if __name__ == "__main__":

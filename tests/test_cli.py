@@ -109,6 +109,7 @@ def test_describe_agrees_with_the_forecast(dopt) -> None:
     assert "  when      Every(n=50)\n" in text
     assert f"parameters                20{told.sync_bytes('parameters') / 20 / 1e6:>11.4g} MB" in text
     assert f"at most {told.peak_step_bytes / 1e6:.4g} MB in one step" in text
+    assert f"{told.total_bytes / 1e6:.4g} MB in the whole run, of which 0 B average the final model" in text
     assert re.search(r"anchors +4 MB\n  outer optimizer +4 MB", text)
 
 

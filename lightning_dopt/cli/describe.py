@@ -79,6 +79,9 @@ def _traffic(cost: Forecast) -> list[str]:
         )
     lines.append(f"  {'all':<20}{'':>8}{'':>14}{as_bytes(cost.bytes_per_step):>14}")
     lines.append(f"  at most {as_bytes(cost.peak_step_bytes)} in one step")
+    lines.append(
+        f"  {as_bytes(cost.total_bytes)} in the whole run, of which {as_bytes(cost.mean_bytes)} average the final model"
+    )
     budgets = cost.replanned.items()
     return lines + [
         f"  {label}: initial bytes, which are chosen again every {every} rounds" for label, every in budgets

@@ -1,0 +1,33 @@
+"""A callback that records a whole training for :mod:`benchmarks.whole_runs`."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+from lightning_dopt.lightning import Callback, LightningModule, Trainer
+
+
+class Progress(Callback):
+    """Write the clock's time and the metrics of each validation, and the package's count of bytes, to ``FOLDER/RANK.json``."""
+
+    def __init__(self, folder: str) -> None:
+        self.folder = folder
+        self.found: dict[str, Any] = {"validations": []}
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.found["begun"] = time.time()
+        self.found["trained"] = sum(p.numel() for p in pl_module.parameters() if p.requires_grad)
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not trainer.sanity_checking:
+            metrics = {k: round(float(v), 4) for k, v in trainer.callback_metrics.items() if k.startswith("val/")}
+            self.found["validations"].append({"step": trainer.global_step, "time": time.time(), **metrics})
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        world = getattr(trainer.strategy, "world", None)  # DDP has none, and does not count
+        self.found["counted"] = None if world is None else world.ledger.total
+        self.found["steps"] = trainer.global_step
+        Path(self.folder, f"{trainer.global_rank}.json").write_text(json.dumps(self.found))
