@@ -6,6 +6,7 @@ import warnings
 
 import pytest
 import torch
+from lightning_dopt.recipes.rates import rate_factor
 from torch import nn
 
 import lightning_dopt as dopt
@@ -127,3 +128,12 @@ def test_one_rank():
     with pytest.warns(UserWarning, match="there is one rank"):
         trainer("slow_link", 1, max_steps=32, limit_val_batches=0).fit(module, data)
     assert module.loss(data.dataset.tensors).item() < 0.7 * before
+
+
+@pytest.mark.parametrize(
+    ("strategy", "devices", "factor"),
+    [("slow_link", 2, 2), ("slow_link", 1, 1), ("ddp", 2, 1), ({"within": 2}, 2, 1), ({"within": 2}, 4, 2)],
+)
+def test_recipes_double_their_rate_for_several_replicas(strategy, devices, factor):
+    strategy = SlowLinkStrategy(**strategy) if isinstance(strategy, dict) else strategy
+    assert rate_factor(trainer(strategy, devices)) == factor

@@ -20,6 +20,7 @@ from torchmetrics.classification import MulticlassAccuracy
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import KEY
 
+from ..rates import rate_factor
 from ..sites import InputError, on_every_rank
 from .pictures import IGNORED, PictureFolder
 
@@ -33,7 +34,7 @@ class Finetune(LightningModule):
     Args:
         name: A model of timm, such as ``resnet18.a1_in1k``, a timm model on the hub as ``owner/name``, or a folder with one.
         image_size: Height and width of the model's input; ``None`` is the size that it was trained on.
-        lr: Peak of the learning rate.
+        lr: Peak of the learning rate; ``None`` means 5e-4, and twice that for AdamW where replicas train with ``slow_link``.
         head_lr_factor: The new head learns this many times faster than the pretrained layers.
         weight_decay: Decay of matrices and kernels.
         optimizer: ``sgd`` has no momentum; it is for strategies that need that, such as ``zeroth_order`` and ``demo``.
@@ -51,7 +52,7 @@ class Finetune(LightningModule):
         name: str = "resnet18.a1_in1k",
         *,
         image_size: int | None = None,
-        lr: float = 5e-4,
+        lr: float | None = None,
         head_lr_factor: float = 10.0,
         weight_decay: float = 0.05,
         optimizer: Literal["adamw", "sgd"] = "adamw",
@@ -67,7 +68,7 @@ class Finetune(LightningModule):
         self.name, self.model_args = _timm_name(name), dict(model_args or {})
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
         self.image_size = None if image_size is None else check_int(owner, "image_size", image_size, 1)
-        self.lr = check_float(owner, "lr", lr, 0.0, open_low=True)
+        self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
         self.head_lr_factor = check_float(owner, "head_lr_factor", head_lr_factor, 0.0, open_low=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
         self.optimizer = check_choice(owner, "optimizer", optimizer, ("adamw", "sgd"))
@@ -176,6 +177,7 @@ class Finetune(LightningModule):
 
     def configure_optimizers(self) -> Any:
         """The optimizer, without decay of norms and biases, and a schedule over all steps."""
+        lr = self.lr or 5e-4 * (rate_factor(self.trainer) if self.optimizer == "adamw" else 1.0)
         head = {id(p) for p in _head(self.model).parameters()}
         kinds: dict[tuple[bool, bool], list[nn.Parameter]] = {}
         for p in self.parameters():
@@ -184,12 +186,12 @@ class Finetune(LightningModule):
         groups = [
             {
                 "params": params,
-                "lr": self.lr * (self.head_lr_factor if new else 1.0),
+                "lr": lr * (self.head_lr_factor if new else 1.0),
                 "weight_decay": self.weight_decay * decays,
             }
             for (new, decays), params in kinds.items()
         ]
-        optimizer = (torch.optim.SGD if self.optimizer == "sgd" else torch.optim.AdamW)(groups, lr=self.lr)
+        optimizer = (torch.optim.SGD if self.optimizer == "sgd" else torch.optim.AdamW)(groups, lr=lr)
         steps = self.trainer.estimated_stepping_batches
         if not 0 <= steps < math.inf:
             raise InputError("the learning rate decays until the end: set --trainer.max_epochs or --trainer.max_steps")
