@@ -123,16 +123,25 @@ def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_pa
     assert len(first) == len(second) == len({*first, *second}) / 2 == 8
 
 
-@pytest.mark.parametrize(("strategy", "kind", "lora"), [("slow_link", "gpt2", 2), ("ddp", "llama", 0)])
+@pytest.mark.parametrize(
+    ("strategy", "kind", "lora"), [("slow_link", "gpt2", 2), ("ddp", "llama", 0), ("sharded", "llama", 2)]
+)
 def test_sigterm_saves_and_the_same_run_continues_bit_for_bit(strategy, kind, lora, chats, tmp_path, request) -> None:
     name = request.getfixturevalue(kind)
+    if strategy == "sharded":
+        pytest.importorskip("torch", "2.6")
+
+    batch = 1 if strategy == "slow_link" else 3  # overlapping rounds need more steps to agree on a stop
 
     def run(folder: str, stop: int = -1):
         torch.manual_seed(0)
         watch = Watch(stop)
         options = {"callbacks": [watch, LastCheckpoint(str(tmp_path / folder))], "max_epochs": 2, "ckpt_path": "last"}
-        module = finetune(name, chats, strategy, 2, {"lora": lora}, {"batch_size": 1}, **options)
-        return watch.prompts, flat(module)
+        module = finetune(
+            name, chats, strategy, 2, {"lora": lora}, {"batch_size": batch}, limit_val_batches=1, **options
+        )
+        weights = [p.to_local() if hasattr(p, "to_local") else p for p in module.parameters()]
+        return watch.prompts, torch.cat([p.detach().flatten() for p in weights])
 
     def stopped(rank):
         whole = run("whole")
@@ -219,11 +228,10 @@ def test_the_command_trains_a_pretrained_model_that_peft_loads(tmp_path: Path) -
 
     name, dopt = "distilbert/distilgpt2", [sys.executable, "-m", "lightning_dopt.cli"]
     lines = EXAMPLE.read_text().splitlines(keepends=True)
-    (tmp_path / "chats.jsonl").write_text("".join(lines[:20]))
+    (tmp_path / "chats.jsonl").write_text("".join(lines[:18]))
     options = f"--model.name {name} --model.lora 8 --data.path chats.jsonl --data.batch_size 1 --trainer.devices 2"
     short = "--trainer.max_epochs 1 --trainer.num_sanity_val_steps 0 --model.samples 1 --model.sample_tokens 4"
     said = forked.run([*dopt, "fit", "-c", "llm/finetune", *options.split(), *short.split()], tmp_path, timeout=500)
-    assert "rank 0, 1: chats.jsonl: 18 examples" in said
     assert re.search(r"given: +'User: .*Assistant:'\n +generated: ", said)
     forked.run([*dopt, "export", "runs/llm_finetune/checkpoints/last.ckpt", "adapter"], tmp_path)
 

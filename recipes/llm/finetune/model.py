@@ -17,7 +17,7 @@ from torchmetrics.text import Perplexity
 from lightning_dopt import export
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import causal_lm
-from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_info
+from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
 from lightning_dopt.pipeline.families import family_of
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 
@@ -191,7 +191,7 @@ class CausalLM(LightningModule):
         """Generate on rank 0, when a pipeline has made the model whole again."""
         strategy = self.trainer.strategy
         whole = strategy.whole_at_end if isinstance(strategy, PipelineStrategy) else not self._sharded
-        if self.samples and whole and self.trainer.is_global_zero:
+        if self.samples and whole and self.trainer.is_global_zero and self.trainer.global_step:  # not in dopt tune
             device = self.model.device
             self.model.to(strategy.root_device)
             self._print_samples()
@@ -205,8 +205,8 @@ class CausalLM(LightningModule):
         prompts = self._data.prompts(self.samples)
         with self.trainer.precision_plugin.forward_context():
             texts = generate(self.model, self.tokenizer, prompts, self.sample_tokens, self.max_context, self._sharded)
-        for number, (prompt, answer) in enumerate(texts, 1):
-            rank_zero_info(f"\nsample {number}\n  given:     {prompt!r}\n  generated: {answer!r}")
+        for number, (prompt, answer) in enumerate(texts if self.trainer.is_global_zero else (), 1):
+            print(f"\nsample {number}\n  given:     {prompt!r}\n  generated: {answer!r}", flush=True)
 
     # ------------------------------------------------------------------ checkpoints
 
