@@ -11,7 +11,7 @@ from torch import nn
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.export import export_checkpoint
-from lightning_dopt.lightning import LightningModule, pytorch
+from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
 
 
 def export(words: Sequence[str]) -> str:

@@ -89,8 +89,9 @@ def _pretrained(path: str, about: State) -> nn.Module:
 
 def _sharded(path: str, trust: bool) -> State:
     """Join the shards of the weights; optimizer states are not read."""
-    import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.api import CheckpointException
+    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.state_dict_loader import load
 
     fs, place = url_to_fs(str(whole_files.latest(path)))
     if not fs.exists(f"{place}/{_SHARDED}"):
@@ -102,7 +103,7 @@ def _sharded(path: str, trust: bool) -> State:
         )
     with _local(path) as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of a missing process group
-        reader = dcp.FileSystemReader(folder)
+        reader = FileSystemReader(folder)
         metadata = reader.read_metadata()
         for file in sorted({stored.relative_path for stored in metadata.storage_data.values()}):
             if not Path(folder, file).exists():
@@ -113,7 +114,7 @@ def _sharded(path: str, trust: bool) -> State:
             if name.startswith("state_dict.")
         }
         try:
-            dcp.load(flat, storage_reader=reader)
+            load(flat, storage_reader=reader)
         except CheckpointException as error:
             cause = next(iter(error.failures.values()))[0]
             raise ValueError(f"cannot read the checkpoint {path}: {_line(cause)}") from error
