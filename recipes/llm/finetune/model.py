@@ -21,6 +21,7 @@ from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
 from lightning_dopt.pipeline.families import family_of
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 
+from ...rates import rate_factor
 from ...sites import InputError, gather
 from .data import TextData, another_run
 from .examples import IGNORED
@@ -40,8 +41,8 @@ class CausalLM(LightningModule):
     Args:
         name: A model on the hub, or a folder that ``save_pretrained`` has written.
         lora: The rank of LoRA adapters in all linear layers of the blocks; 0 trains all weights.
-        lr: The highest learning rate of AdamW; ``None`` means 1e-4, or 1e-3 with LoRA; a hundredth of that for SGD
-            under a strategy without gradients.
+        lr: The highest learning rate of AdamW; ``None`` means 1e-4, or 1e-3 with LoRA; twice that for several
+            replicas under ``slow_link``, and a hundredth for SGD under a strategy without gradients.
         warmup: The share of the steps in which the learning rate rises; it then falls linearly to 0.
         weight_decay: Of matrices.
         dtype: Of the pretrained weights; ``"bfloat16"`` halves their memory and needs LoRA, whose weights stay float32.
@@ -163,7 +164,7 @@ class CausalLM(LightningModule):
             {"params": [p for p in trained if p.dim() <= 1], "weight_decay": 0.0},
         ]
         groups = [group for group in groups if group["params"]]
-        usual = 1e-3 if self.lora else 1e-4
+        usual = (1e-3 if self.lora else 1e-4) * rate_factor(self.trainer)
         optimizer: torch.optim.Optimizer
         if isinstance(self.trainer.strategy, ZerothOrderStrategy):
             optimizer = torch.optim.SGD(groups, lr=self.lr or usual / 100)
