@@ -42,10 +42,10 @@ torch.zeros(1, requires_grad=True).sum().backward()
 
 
 LONG = """
-failure conformance docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans devices
+failure conformance docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans device_table
 compress_compiled trainer_pipeline chaos budgets cli resume_parts lost_peers recipes_gossip compressed_gradients
 restart_points notebooks row_stochastic trainer_resume corrections comm_health topology_contract compress worlds
-sharded_strategy gossip async_local federated nccl_rules stiefel elastic topology_weights namespaces sharded
+sharded_strategy gossip async_local federated devices device_rules stiefel elastic topology_weights namespaces sharded
 trainer_checkpoints asynchronous_processes sharded_nodes leave_out trainer_evaluation pipeline_torch lowrank two_sites
 trainer_local_learning trainer_gossip places trainer_own_steps trainer_strategies wire trainer_steps recipes_federated
 trainer_compression trainer_zeroth_order transport gpu_program readme trainer_bilevel trainer_pipeline_models

@@ -19,7 +19,11 @@ ROOT = Path(__file__).parents[1]
 @pytest.mark.trainer
 def test_it_passes_in_small(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    assert run([sys.executable, "-m", "benchmarks.gpu", "--device", "cpu"], tmp_path, environment).count(" fine") > 35
+    printed = run(
+        [sys.executable, "-m", "benchmarks.gpu", "--device", "cpu", "--rows", "diloco"], tmp_path, environment
+    )
+    assert "row diloco, ranks 2, GPUs one each, fine, apart 0" in printed
+    assert printed.count(" fine") > 27
 
 
 def test_the_page_says_what_was_measured() -> None:

@@ -1,13 +1,14 @@
 """``make gpu``: what has only been thought of for GPUs, run on one.
 
 * Codecs: what a GPU packs, unpacked, compared with what the CPU packs; their speed in copies within the GPU's memory.
-* Strategies on one rank over NCCL, on 2 and 4 ranks that share the GPU over gloo, and over NCCL between GPUs if there are several:
-  each trains, and a resumed run equals the uninterrupted one to the bit.
+* The table that the tests run on a pretended GPU, see ``table.py`` and ``life.py``: every strategy, callback and fine-tuning recipe
+  trains, validates, stops on SIGTERM, resumes, tests and predicts, and equals the CPU. Rows have up to 4 ranks; with fewer GPUs
+  they share one, over gloo.
 * Time of a step and peak memory on the byte GPT in bfloat16, compiled, compared with Lightning's DDP.
 * CR-Net and the dense model of 130 million parameters.
 
 It prints a table, writes ``docs/gpu.json``, and draws the page ``docs/gpu.md`` from it. ``--device cpu`` runs the same in small,
-and writes nothing.
+and writes nothing; nor does ``--rows``.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ import sys
 import time
 import warnings
 from argparse import Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from datetime import date
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -33,8 +36,10 @@ from torch.utils.data import DataLoader
 import lightning_dopt as dopt
 from benchmarks import lowrank
 from benchmarks.compressors import COMPRESSORS
+from benchmarks.gpu import life
 from benchmarks.gpu.page import PAGE, page
-from benchmarks.gpu.ranks import run as run_ranks
+from benchmarks.gpu.ranks import RankError, Ranks
+from benchmarks.gpu.table import TABLE
 from recipes.llm.model import ByteGPT
 
 RESULTS = PAGE.with_suffix(".json")
@@ -89,13 +94,19 @@ def codecs(device: str, elements: int, seconds: float) -> Iterator[Row]:
         yield row
 
 
-def strategies(device: str) -> Iterator[Row]:
-    """Train and resume with each strategy on several numbers of ranks."""
-    kinds = [(1, "nccl"), (2, "gloo"), (4, "gloo")] if device == "cuda" else [(2, "gloo")]
-    kinds += [(torch.cuda.device_count(), "nccl")] if torch.cuda.device_count() > 1 else []
-    for ranks, backend in kinds:
-        for name, found in run_ranks(ranks, "gpu" if device == "cuda" else "cpu", backend).items():
-            yield {"strategy": name, "ranks": ranks, "backend": backend, **found}
+def table(device: str, names: Sequence[str]) -> Iterator[Row]:
+    """Let rows of the table live through a run, over NCCL where there is a GPU for each rank."""
+    with closing(Ranks("benchmarks.gpu.life")) as ranks:
+        for name in names:
+            size = TABLE[name].ranks
+            shares = device == "cuda" and size > torch.cuda.device_count()
+            row: Row = {"row": name, "ranks": size, "GPUs": "one, over gloo" if shares else "one each", "error": ""}
+            try:
+                row["apart"] = life.check(ranks, name, device, real=device == "cuda", shares=shares)
+            except (AssertionError, RankError) as problem:  # the others are of interest all the same
+                print(problem, file=sys.stderr)
+                row["error"] = str(problem).strip().splitlines()[-1][:300]
+            yield row
 
 
 class Speed(L.Callback):
@@ -182,7 +193,9 @@ def main(arguments: list[str] | None = None) -> None:
         prog="make gpu", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
+    parser.add_argument("--rows", nargs="+", choices=TABLE, metavar="NAME", help="only these rows of the table")
     given = parser.parse_args(arguments)
+    names = given.rows or [name for name in TABLE if name != "elastic_diloco" or find_spec("torchft")]
     if given.device == "cuda" and not torch.cuda.is_available():
         sys.exit("there is no GPU that torch can use here; make gpu DEVICE=cpu runs the same in small")
     warnings.filterwarnings("ignore")
@@ -190,7 +203,7 @@ def main(arguments: list[str] | None = None) -> None:
     large = given.device == "cuda"
     parts: dict[str, Iterator[Row]] = {
         "codecs": codecs(given.device, 2**26 if large else 2**14, 0.1 if large else 0.0),
-        "strategies": strategies(given.device),
+        "table": table(given.device, names),
         "steps": steps(given.device),
         "low rank": low_rank(given.device),
     }
@@ -207,7 +220,7 @@ def main(arguments: list[str] | None = None) -> None:
             print(
                 "  " + ", ".join(f"{k} {said(v)}" if k != "error" else v or "fine" for k, v in row.items()), flush=True
             )
-    if large:
+    if large and not given.rows:
         RESULTS.write_text(json.dumps(found, indent=1) + "\n")
         PAGE.write_text(page(found))
     wrong = sum(bool(row["error"]) for part in parts for row in found[part])

@@ -1,158 +1,233 @@
-"""Strategies on several ranks that share one GPU: ``python -m benchmarks.gpu.ranks``, one process per rank.
+"""Ranks that stay alive from one job to the next, and stand for each job as if a launcher had just started them.
 
-Each trains a small network, is resumed from its middle, and must end with the same weights, on all ranks.
+They are forks of a server, a new interpreter that never computes: a process that has used a GPU, or run backward on one, cannot
+be forked.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
+import faulthandler
+import gc
+import importlib
+import logging
 import os
-import socket
-import subprocess
+import pickle
 import sys
 import tempfile
 import time
+import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from multiprocessing import get_context
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
 import lightning as L  # noqa: N812
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
-from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+import torch.distributed as dist
 
-import lightning_dopt as dopt
-from lightning_dopt import plans
-
-STEPS, MIDDLE = 12, 6
-STRATEGIES: dict[str, Callable[..., Any]] = {
-    "DDP": L.pytorch.strategies.DDPStrategy,
-    "compressed DDP": dopt.CompressedDDPStrategy,
-    "PowerSGD": lambda **o: dopt.CompressedDDPStrategy(dopt.ErrorFeedback(dopt.LowRank(2)), **o),
-    "gossip": dopt.GossipStrategy,
-    "CHOCO-SGD": lambda **o: dopt.ReplicaStrategy(plan=plans.choco_sgd(), **o),
-    "gradient tracking": lambda **o: dopt.ReplicaStrategy(plan=plans.gradient_tracking(), **o),
-    "DiLoCo": lambda **o: dopt.DiLoCoStrategy(3, codec=dopt.ErrorFeedback(dopt.Int8()), **o),
-    "streaming DiLoCo": lambda **o: dopt.ReplicaStrategy(plan=plans.streaming_diloco(4, 2, 1), **o),
-    "DiLoCo, anchors on the host": lambda **o: dopt.ReplicaStrategy(plan=plans.diloco(3), offload=True, **o),
-}
+MOST = 4
+"""Ranks of the largest job."""
+_HOST = "127.0.0.1"
 
 
-class Digits(L.LightningModule):
-    """Images of 8 x 8 numbers that stand for one of ten classes."""
+@dataclass(frozen=True)
+class Place:
+    """Where a job runs.
+
+    Attributes:
+        rank: This rank.
+        size: The number of ranks.
+        accelerator: As in ``Trainer``.
+        folder: A new folder that all ranks see.
+        shares: Whether ranks share one GPU, which NCCL refuses: each is then a node of its own, and uses gloo.
+    """
+
+    rank: int
+    size: int
+    accelerator: str
+    folder: Path
+    shares: bool = False
+
+    def trainer(self, strategy: Any, **options: Any) -> L.Trainer:
+        """A Trainer without logger, bar, summary and, unless asked for, sanity check and checkpoints."""
+        devices, nodes = (1, self.size) if self.shares else (self.size, 1)
+        defaults: dict[str, Any] = {
+            "accelerator": self.accelerator,
+            "devices": devices,
+            "num_nodes": nodes,
+            "logger": False,
+            "enable_progress_bar": False,
+            "enable_model_summary": False,
+            "enable_checkpointing": any(
+                isinstance(c, L.pytorch.callbacks.Checkpoint) for c in options.get("callbacks", ())
+            ),
+            "num_sanity_val_steps": 0,
+            "log_every_n_steps": 1,
+            "default_root_dir": self.folder,
+        }
+        return L.Trainer(strategy=strategy, **defaults | options)
+
+
+class RankError(Exception):
+    """A rank has raised an error, has died, or has not answered in time."""
+
+
+class Ranks:
+    """Runs jobs on up to :data:`MOST` ranks. After a failure the next job gets new ones.
+
+    Args:
+        *modules: Imported once, before the ranks are forked.
+    """
+
+    def __init__(self, *modules: str) -> None:
+        context = get_context("spawn")
+        self._pipe, theirs = context.Pipe()
+        self._server = context.Process(target=_serve, args=(theirs, modules))
+        self._server.start()
+        theirs.close()
+
+    def run(
+        self,
+        job: Callable[..., Any],
+        size: int,
+        accelerator: str,
+        *args: Any,
+        shares: bool = False,
+        timeout: float = 300.0,
+    ) -> list[Any]:
+        """Return the results of ``job(place, *args)`` by rank. The job must be importable by its name.
+
+        Raises:
+            RankError: with the traceback of the rank that failed first.
+        """
+        with tempfile.TemporaryDirectory(prefix="ranks", ignore_cleanup_errors=True) as folder:
+            places = [Place(rank, size, accelerator, Path(folder), shares) for rank in range(size)]
+            self._pipe.send((places, pickle.dumps((job, args)), timeout))
+            answered, answer = self._pipe.recv()
+            while answered != places:  # of a job that was interrupted
+                answered, answer = self._pipe.recv()
+        if isinstance(answer, str):
+            raise RankError(answer)
+        return [pickle.loads(result) for result in answer]
+
+    def renew(self) -> None:
+        """Let the next job have new processes."""
+        self._pipe.send(None)
+
+    def close(self) -> None:
+        """End all processes."""
+        self._pipe.close()
+        self._server.join()
+
+
+def _serve(client: Connection, modules: Sequence[str]) -> None:
+    gc.disable()  # imports create millions of objects that all stay
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", MASTER_ADDR=_HOST)
+    torch.set_num_threads(1)
+    for name in modules:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+    pool = _Pool()
+    try:
+        while True:
+            request = client.recv()
+            answer = None if request is None else pool.run(*request)
+            if not isinstance(answer, list):
+                pool.close()
+            if answer is not None:
+                client.send((request[0], answer))
+    except (EOFError, ConnectionError):
+        pool.close()
+        os._exit(0)
+
+
+class _Pool:
+    """The server's forks."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self.net = nn.Sequential(nn.Linear(64, 128), nn.BatchNorm1d(128), nn.ReLU(), nn.Linear(128, 10))
+        self.pipes: list[Connection] = []
+        self.processes: list[Any] = []
 
-    def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        """The loss of one batch."""
-        return cross_entropy(self.net(batch[0]), batch[1])
+    def _grow(self, size: int) -> None:
+        context = get_context("fork")
+        while len(self.pipes) < size:
+            ours, theirs = context.Pipe()
+            self.pipes.append(ours)
+            self.processes.append(context.Process(target=_rank, args=(theirs, self.pipes)))
+            self.processes[-1].start()
+            theirs.close()
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        """Adam."""
-        return torch.optim.Adam(self.parameters(), lr=1e-2)
-
-
-def data() -> DataLoader:
-    """Random images, each of the class of its brightest column."""
-    x = torch.rand(1024, 64, generator=torch.Generator().manual_seed(0))
-    return DataLoader(TensorDataset(x, x.view(-1, 8, 8).sum(1).argmax(1)), batch_size=32, shuffle=True)
-
-
-def fit(name: str, device: str, backend: str, folder: Path, path: Path | None) -> tuple[Tensor, float]:
-    """Train; the weights at the end, and the last loss."""
-    L.seed_everything(1, verbose=False)
-    module, ranks = Digits(), int(os.environ["RANKS"])
-    keep = ModelCheckpoint(
-        folder / name.replace(" ", "_"), filename="{step}", every_n_train_steps=MIDDLE, save_top_k=-1
-    )
-    trainer = L.Trainer(
-        accelerator=device, devices=1, num_nodes=ranks, strategy=STRATEGIES[name](process_group_backend=backend),
-        max_steps=STEPS, callbacks=[keep], logger=False, enable_progress_bar=False, enable_model_summary=False,
-    )  # fmt: skip
-    trainer.fit(module, data(), ckpt_path=path)
-    loss = cross_entropy(module.eval().cpu().net(next(iter(data()))[0]), next(iter(data()))[1])
-    return torch.cat([p.detach().reshape(-1) for p in module.parameters()]), float(loss)
-
-
-def main() -> None:
-    """Go through all strategies as one rank; rank 0 writes what it found."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name in ("--device", "--backend", "--folder"):
-        parser.add_argument(name, required=True)
-    args = parser.parse_args()
-    warnings.filterwarnings("ignore")
-    folder, found = Path(args.folder), {}
-    for name in STRATEGIES:
-        start = time.perf_counter()
-        try:
-            whole, loss = fit(name, args.device, args.backend, folder, None)
-            saved = folder / name.replace(" ", "_") / f"step={MIDDLE}.ckpt"
-            again, _ = fit(name, args.device, args.backend, folder, saved)
-            error = "" if whole.isfinite().all() else "weights that are not finite"
-            if not torch.equal(whole, again) and name != "DDP":  # which keeps no place in the data
-                error = f"a resumed run ends up to {float((whole - again).abs().max()):.2g} apart"
-        except Exception as problem:  # the others are of interest all the same
-            loss, error = float("nan"), f"{type(problem).__name__}: {problem}".splitlines()[0][:300]
-        found[name] = {"loss": loss, "error": error, "seconds": time.perf_counter() - start}
-    if os.environ["NODE_RANK"] == "0":
-        (folder / "found.json").write_text(json.dumps(found))
-
-
-def _gpu(rank: int, backend: str) -> dict[str, str]:
-    """NCCL wants a GPU for each rank."""
-    return {"CUDA_VISIBLE_DEVICES": str(rank)} if backend == "nccl" else {}
-
-
-def run(ranks: int, device: str, backend: str, timeout: float = 240.0) -> dict[str, dict[str, Any]]:
-    """Start the processes. Returns loss, error and seconds by strategy."""
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        port = s.getsockname()[1]
-    with tempfile.TemporaryDirectory() as folder:
-        command = [
-            sys.executable,
-            "-m",
-            "benchmarks.gpu.ranks",
-            "--device",
-            device,
-            "--backend",
-            backend,
-            "--folder",
-            folder,
-        ]
-        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "RANKS": str(ranks), "OMP_NUM_THREADS": "1"}
-        log = Path(folder, "log")
-        with log.open("w") as out:
-            started = [
-                subprocess.Popen(
-                    command,
-                    env={**os.environ, **place, **_gpu(r, backend), "NODE_RANK": str(r)},
-                    stdout=out,
-                    stderr=out,
-                )
-                for r in range(ranks)
-            ]
-            deadline = time.monotonic() + timeout
+    def run(self, places: list[Place], job: bytes, timeout: float) -> list[bytes] | str:
+        """The pickled results, or the text of the first failure."""
+        self._grow(len(places))
+        waiting = self.pipes[: len(places)]
+        waiting[0].send((places[0], job, 0, timeout))
+        port = waiting[0].recv()
+        for pipe, place in zip(waiting[1:], places[1:], strict=True):
+            pipe.send((place, job, port, timeout))
+        results, deadline = {}, time.monotonic() + timeout + 1.0
+        while waiting:
+            ready: list[Any] = wait(waiting, max(0.0, deadline - time.monotonic()))
+            if not ready:
+                return f"no answer within {timeout:g} s from rank(s) {[self.pipes.index(pipe) for pipe in waiting]}"
+            rank = self.pipes.index(ready[0])
             try:
-                for process in started:
-                    process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                pass
-            finally:
-                for process in started:
-                    process.kill()
-        path = Path(folder, "found.json")
-        if not path.exists():
-            return {"all": {"loss": float("nan"), "error": log.read_text()[-600:], "seconds": timeout}}
-        found: dict[str, dict[str, Any]] = json.loads(path.read_text())
-        return found
+                results[rank] = ready[0].recv()
+            except EOFError:
+                results[rank] = "the process has died"
+            if isinstance(results[rank], str):
+                return f"rank {rank}: {results[rank]}"
+            waiting.remove(ready[0])
+        for pipe in self.pipes[: len(places)]:  # only now may rank 0 close the store
+            pipe.send(None)
+        return [results[rank] for rank in range(len(places))]
+
+    def close(self) -> None:
+        for process, pipe in zip(self.processes, self.pipes, strict=True):
+            process.kill()
+            process.join()
+            pipe.close()
+        self.pipes, self.processes = [], []
 
 
-if __name__ == "__main__":
-    main()
+def _rank(server: Connection, inherited: list[Connection]) -> None:
+    for pipe in inherited:
+        pipe.close()
+    warnings.simplefilter("ignore")
+    for name in ("lightning.pytorch", "lightning.fabric"):
+        logging.getLogger(name).setLevel(logging.ERROR)
+    torch.backends.cudnn.allow_tf32 = False  # results are compared with the CPU's
+    torch.backends.cudnn.deterministic = True
+    environment = dict(os.environ)
+    try:
+        while True:
+            _run_job(server, *server.recv())
+            os.environ.clear()
+            os.environ.update(environment)
+    except EOFError:
+        os._exit(0)
+
+
+def _run_job(server: Connection, place: Place, job: bytes, port: int, timeout: float) -> None:
+    store = None
+    if place.rank == 0:  # torch shares this store; ranks that find none would sleep before they try again
+        store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
+        port = store.port
+        server.send(port)
+    node, local = (place.rank, 0) if place.shares else (0, place.rank)
+    os.environ.update(MASTER_PORT=str(port), NODE_RANK=str(node), LOCAL_RANK=str(local))
+    faulthandler.dump_traceback_later(timeout, file=sys.__stderr__ or sys.stderr)
+    try:
+        function, args = pickle.loads(job)
+        server.send(pickle.dumps(function(place, *args)))
+    except BaseException:
+        server.send(traceback.format_exc())
+    faulthandler.cancel_dump_traceback_later()
+    server.recv()
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    gc.collect()  # each group of gloo has a thread that wakes up all the time

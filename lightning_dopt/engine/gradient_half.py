@@ -215,7 +215,7 @@ class GradientHalf:
         if self.carries:
             said[self.world.rank] = _NEW * (present != self._present[group]) + _ASKS * self.asks
             self._present[group] = present
-        flags = upload(said + present, torch.uint8, self.device)
+        flags = upload([*said, *present], torch.uint8, self.device)
         if bad is not None and bad is not nonfinite.FINITE:
             flags[self.world.rank] += bad.to(self.device)
         if size == 1 or not gradients:  # without gradient syncs it is this rank's own affair

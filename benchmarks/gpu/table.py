@@ -1,0 +1,158 @@
+"""The table: one row for every strategy, callback and fine-tuning recipe, and for options that take another path on a device.
+
+``make gpu`` runs it on GPUs, and the tests on a pretended one, see ``life.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import lightning as L  # noqa: N812
+
+import lightning_dopt as dopt
+from benchmarks.gpu import tasks
+from benchmarks.gpu.models import Classifier, TwoLevels, sgd
+from benchmarks.gpu.ranks import Place
+from lightning_dopt import callbacks, plans
+from lightning_dopt.pipeline import Clapping
+
+_BYTES = ("comm/",)
+"""For strategies that count other bytes in a resumed run."""
+
+
+@dataclass(frozen=True)
+class Row:
+    """One way to train.
+
+    Attributes:
+        strategy: A registered name, or a class.
+        options: Of the strategy.
+        callbacks: Makes the callbacks, given a folder.
+        module: Makes the module.
+        recipe: Makes a recipe's module and data instead.
+        ranks: Their number.
+        steps: Optimizer steps, in two epochs.
+        dropout: Whether the module draws from the device's global generator, so that only the device can repeat the run.
+        seeded: Whether codecs or noise draw from a seeded generator of the device. A real GPU gives other numbers than the CPU.
+        timed: Whether the result depends on the speed of the ranks.
+        alone: Whether ranks stop each on its own after SIGTERM, so that the run resumes from the checkpoint before.
+        ignored: Beginnings of the names of metrics that are not compared.
+        restarts: Whether the run to compare with is stopped and resumed, too: on the CPU already, that changes the result.
+        poisson: Whether batches are drawn by a ``PoissonSampler``.
+    """
+
+    strategy: str | type
+    options: Mapping[str, Any] = field(default_factory=dict)
+    callbacks: Callable[[str], list[L.Callback]] = lambda folder: []
+    module: Callable[[], Classifier] = Classifier
+    recipe: Callable[[Place], tasks.Task] | None = None
+    ranks: int = 2
+    steps: int = 10
+    dropout: bool = False
+    seeded: bool = False
+    timed: bool = False
+    alone: bool = False
+    ignored: tuple[str, ...] = ()
+    restarts: bool = False
+    poisson: bool = False
+
+
+def _plan(plan: dopt.Plan, **more: Any) -> Row:
+    return Row(dopt.ReplicaStrategy, {"plan": plan}, **more)
+
+
+def _pipeline(options: Mapping[str, Any], **more: Any) -> Row:
+    return Row("pipeline", {"num_microbatches": 2, **options}, ignored=_BYTES, **more)
+
+
+_plain = partial(Classifier, norm=False)
+_sgd = partial(Classifier, sgd, norm=False)
+_ROUNDS = {"sync_every": 2}
+_GLOO = {"process_group_backend": "gloo"}
+_NODES = {"node_size": 2}
+_LINK = Clapping("FU", 0.5, dopt.Int8())
+
+STRATEGIES: dict[str, Row] = {
+    "local_sgd": Row("local_sgd", _ROUNDS),
+    "diloco": Row("diloco", _ROUNDS | {"codec": dopt.ErrorFeedback(dopt.Int8())}),
+    "slow_link": Row("slow_link", _ROUNDS, seeded=True),
+    "gossip": Row("gossip"),
+    "compressed_ddp": Row("compressed_ddp"),
+    "lo_fi": Row("lo_fi", alone=True),
+    "efficient_adam": Row("efficient_adam"),
+    "distributed_lion": Row("distributed_lion"),
+    "demo": Row("demo", {"k": 4, "chunk": 16}),
+    "one_bit_adam": Row("one_bit_adam", {"dense_steps": 2}),
+    "dion": Row("dion", {"rank": 2}),
+    "planned": Row("planned", {"link": dopt.Link(100.0, 10.0)}, timed=True),
+    "async_gossip": Row("async_gossip", timed=True, alone=True),
+    "a2cid2": Row("a2cid2", timed=True, alone=True),
+    "dadao": Row("dadao", module=_sgd, timed=True, alone=True),
+    "async_local": Row("async_local", {"local_steps": 2}, ranks=3, timed=True, alone=True),
+    "dsoba": Row("dsoba", module=TwoLevels),
+    "sparkle": Row("sparkle", module=TwoLevels, alone=True),
+    "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
+    "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
+    "pipeline": _pipeline({}, module=_plain),
+    "sharded": Row("sharded", module=_plain),
+    "qsdp": Row("qsdp", module=_plain, seeded=True),
+    "zeropp": Row("zeropp", _NODES | {"hops": 2}, module=_plain, ranks=4),
+    "flexdemo": Row("flexdemo", _NODES, module=_plain, ranks=4),
+}
+"""By the names in ``Trainer(strategy=...)``."""
+
+CALLBACKS: dict[str, Row] = {
+    "AdaptiveBatch": Row("diloco", _ROUNDS, lambda _: [callbacks.AdaptiveBatch(largest=1)]),
+    "ClientErrors": _plan(plans.fedce(2, errors="plus"), callbacks=lambda _: [callbacks.ClientErrors()]),
+    "CommHealth": Row("gossip", {}, lambda _: [callbacks.CommHealth(window=2)]),
+    "CommReport": Row("sharded", {}, lambda _: [callbacks.CommReport()], _plain),
+    "DifferentialPrivacy": Row("compressed_ddp", {}, lambda _: [callbacks.DifferentialPrivacy(seed=1)], _plain),
+    "Diff2": Row(
+        "compressed_ddp",
+        callbacks=lambda _: [callbacks.DifferentialPrivacy(seed=1, estimator=callbacks.Diff2(1e-4, restart_every=4))],
+        poisson=True,
+        module=_sgd,
+    ),
+    "GradientReport": Row(
+        "diloco", _ROUNDS, lambda _: [callbacks.GradientReport(4, curvature=True)], _plain, restarts=True
+    ),
+    "LeakageAudit": Row("gossip", {}, lambda _: [callbacks.LeakageAudit(3, iterations=2)], _plain, restarts=True),
+    "LocalLearning": Row("local_sgd", _ROUNDS, lambda _: [callbacks.LocalLearning(cuts=2)]),
+    "LowRank": Row("compressed_ddp", {}, lambda _: [callbacks.LowRank(rank=2)]),
+    "Mergeability": Row("local_sgd", _ROUNDS, lambda _: [callbacks.Mergeability()]),
+    "RestartPoints": Row("diloco", _ROUNDS, lambda folder: [callbacks.RestartPoints(f"{folder}/points")]),
+}
+"""By the names in ``lightning_dopt.callbacks``."""
+
+OPTIONS: dict[str, Row] = {
+    "one rank": Row("diloco", _ROUNDS, ranks=1),
+    "streaming DiLoCo": _plan(plans.streaming_diloco(4, 2, 1), steps=12, seeded=True),
+    "eager DiLoCo": _plan(plans.eager_diloco(2)),
+    "CO2": _plan(plans.co2(2)),
+    "anchors on the host": Row("diloco", _ROUNDS | {"offload": True}),
+    "PowerSGD": Row("compressed_ddp", {"codec": dopt.ErrorFeedback(dopt.LowRank(1))}),
+    "CHOCO-SGD between neighbors": _plan(plans.choco_sgd(topology=dopt.Ring()), module=_sgd, ranks=4, alone=True),
+    "drift as schedule": _plan(dopt.Plan([dopt.Sync(when=dopt.Drifted(0.02))]), alone=True),
+    "without lost ranks": Row("gossip", _GLOO | {"on_lost_peer": "continue", "topology": dopt.Ring()}, alone=True),
+    "sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4, alone=True),
+    "sites over gloo": Row("diloco", _ROUNDS | _GLOO | {"within": 2}, ranks=4, alone=True),
+    "shards over gloo": Row("flexdemo", _NODES | _GLOO, module=_plain, ranks=4),
+    "pipelines over gloo": _pipeline(_GLOO | {"pipeline_size": 2}, module=_plain, ranks=4, restarts=True),
+    "pipeline with links": _pipeline({"activation_link": _LINK, "gradient_link": _LINK}, module=_plain),
+    "pipeline with local losses": _pipeline({"schedule": "local"}, module=_plain),
+    "replicas with dropout": Row("diloco", _ROUNDS, module=partial(Classifier, dropout=0.2), dropout=True),
+    "pipeline with dropout": _pipeline({}, module=partial(_plain, dropout=0.2), dropout=True),
+    "bilevel with dropout": Row("dsoba", module=partial(TwoLevels, 0.2), dropout=True),
+    "parallel passes": Row("zeroth_order", ignored=_BYTES, options={"parallel_passes": True}, module=_sgd),
+}
+
+RECIPES: dict[str, Row] = {
+    "vision/finetune": Row("slow_link", _ROUNDS, recipe=tasks.vision, seeded=True),
+    "llm/finetune": Row("slow_link", _ROUNDS, recipe=tasks.llm, seeded=True),
+    "llm/finetune with LoRA": Row("slow_link", _ROUNDS, recipe=partial(tasks.llm, lora=2), seeded=True),
+}
+
+TABLE = STRATEGIES | CALLBACKS | OPTIONS | RECIPES
