@@ -334,13 +334,14 @@ def test_the_command_fine_tunes_a_pretrained_model(tmp_path: Path, monkeypatch: 
     for index, (pixels, label) in enumerate(zip(digits.images[:120], digits.target, strict=False)):
         save(Path("photos", str(label), f"{index}.png"), Image.fromarray((pixels * 15).astype(np.uint8)).convert("RGB"))
     options = (
-        "--model.image_size 32 --data.batch_size 16 --data.flip false --data.val_fraction 0.2 --trainer.max_epochs 2"
+        "--model.image_size 64 --data.batch_size 16 --data.flip false --data.val_fraction 0.2 --trainer.max_epochs 2"
     )
     main(["fit", "-c", "vision/finetune", "--model.name", "resnet18.a1_in1k", "--trainer.devices=1", *options.split()])
     tuned = Finetune.load_from_checkpoint("runs/vision_finetune/checkpoints/last.ckpt")
     original = timm.create_model("resnet18.a1_in1k", pretrained=True)
     weights = [model.layer3[0].conv1.weight.flatten() for model in (tuned.model, original)]
-    assert 0.95 < functional.cosine_similarity(*weights, dim=0) < 1
+    assert functional.cosine_similarity(*weights, dim=0) > 0.95
+    assert not torch.equal(*weights)
     assert tuple(tuned.data_config["mean"]) == original.pretrained_cfg["mean"]
     with open("runs/vision_finetune/version_0/metrics.csv") as file:
         assert [float(row["val/acc"]) for row in csv.DictReader(file) if row["val/acc"]][-1] > 0.6
