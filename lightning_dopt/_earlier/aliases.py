@@ -45,7 +45,7 @@ def _for_family(base: type, change: Callable[[type], None]) -> None:
     before = vars(base).get("__init_subclass__")
 
     def init_subclass(cls: type, /, **keywords: Any) -> None:
-        inherited: Any = super(base, cls)  # type: ignore[arg-type]
+        inherited: Any = super(base, cls)
         (inherited.__init_subclass__ if before is None else before.__get__(None, cls))(**keywords)
         change(cls)
 

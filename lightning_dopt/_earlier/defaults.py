@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 def of_format(version: int, value: T) -> T:
     """Return a component with the defaults of the release that wrote a format; the same object if none has changed."""
-    return _of_format_0(value) if version == 0 else value  # type: ignore[no-any-return]
+    return _of_format_0(value) if version == 0 else value
 
 
 def _of_format_0(value: Any) -> Any:
@@ -29,7 +29,8 @@ def _of_format_0(value: Any) -> Any:
     changes = {name: earlier for name, (present, earlier) in inner.items() if earlier is not present}
     if isinstance(value, resolve("plan:Sync")) and value._feedback_added:
         changes |= {"codec": value.codec.codec, "_feedback_added": False}
-    if isinstance(value, tuple(map(resolve, table.OPTIONS["kappa"].owners[:2]))) and value._removed is None:
+    exact = (resolve("corrections:ExactDiffusion"), resolve("corrections:Extra"))
+    if value._removed is None and isinstance(value, exact):
         changes["_removed"] = {"kappa": table.OPTIONS["kappa"].default}
     if isinstance(value, resolve("asynchronous:OnArrival")) and value.slack:
         changes["slack"] = 0.0

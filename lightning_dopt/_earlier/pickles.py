@@ -16,7 +16,7 @@ def install() -> None:
 
     They hold nothing but their arguments. A function among these is still refused.
     """
-    Part.__getstate__ = _state  # type: ignore[method-assign,assignment]
+    Part.__getstate__ = _state  # type: ignore[attr-defined]
     Part.__setstate__ = _restore  # type: ignore[attr-defined]
     classes = [cls for cls in family(Part) if is_ours(cls)]
     allowed: list[Any] = list(classes)

@@ -56,7 +56,8 @@ def restore(plan: Plan, runners: Sequence[SyncRunner], state: Mapping[str, Any],
     options = {id(sync): data["arguments"].get("transport") for sync, data in zip(plan, stored, strict=False)}
     changes: list[tuple[Channel, Way]] = []
     for k, (runner, saved) in enumerate(zip(runners, state["runners"], strict=True)):
-        option, asked = options.get(id(runner.sync)) or "auto", runner.sync.transport
+        option: Transport = options.get(id(runner.sync)) or "auto"
+        asked = runner.sync.transport
         # Some methods have come to name the transport that they left to "auto" in format 0.
         adapts = asked in ("auto", option) or (option == "auto" and state["defaults"] == 0)
         for j, (lane, tensors) in enumerate(zip(runner.lanes, saved["lanes"], strict=False)):  # as in SyncRunner
