@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -27,6 +28,14 @@ def install() -> None:
         sys.meta_path.insert(0, _ShortNames())
 
 
+def import_short_name(package: str) -> None:
+    """Import a package of recipes under its short name too: Lightning loads a checkpoint only if its class path is imported."""
+    name, finder = package.removeprefix("lightning_dopt."), _ShortNames()
+    if name != package and finder.find_spec("recipes", None) is not None:  # never the user's own code
+        with suppress(ModuleNotFoundError):  # the user's `recipes` is imported, and no package
+            import_module(name)
+
+
 class _ShortNames(MetaPathFinder):
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         parts = name.split(".")
@@ -42,7 +51,9 @@ class _ShortNames(MetaPathFinder):
 
     def _others(self, name: str) -> list[ModuleSpec | None]:
         """What the other finders have under a top-level name; editable installs bring their own."""
-        return [f.find_spec(name, None) for f in sys.meta_path if f is not self and hasattr(f, "find_spec")]
+        return [
+            f.find_spec(name, None) for f in sys.meta_path if not isinstance(f, _ShortNames) and hasattr(f, "find_spec")
+        ]
 
 
 def _is_other_code(spec: ModuleSpec | None, file: Path) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
 import subprocess
@@ -54,6 +55,14 @@ def test_both_names_give_one_module() -> None:
     assert short is full
     assert ByteGPT is full.ByteGPT
     assert ByteGPT.__module__ == full.__spec__.name == "lightning_dopt.recipes.llm.model"
+
+
+def test_the_class_path_of_a_checkpoint_is_imported_with_the_full_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    import lightning_dopt.recipes.llm as full
+
+    monkeypatch.delitem(sys.modules, "recipes.llm")
+    importlib.reload(full)
+    assert sys.modules["recipes.llm"] is full
 
 
 @pytest.mark.parametrize("package", [True, False])
