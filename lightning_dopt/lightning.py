@@ -32,6 +32,7 @@ if TYPE_CHECKING or PACKAGE == "lightning":
     import lightning.fabric as fabric
     import lightning.pytorch as pytorch
     from lightning.fabric.utilities.data import _set_sampler_epoch as set_sampler_epoch
+    from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector as CheckpointConnector
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import _update_dataloader as update_dataloader
     from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -40,6 +41,7 @@ else:
     import lightning_fabric as fabric
     import pytorch_lightning as pytorch
     from lightning_fabric.utilities.data import _set_sampler_epoch as set_sampler_epoch
+    from pytorch_lightning.trainer.connectors.checkpoint_connector import _CheckpointConnector as CheckpointConnector
     from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import _update_dataloader as update_dataloader
     from pytorch_lightning.utilities.exceptions import SIGTERMException
@@ -53,7 +55,6 @@ Trainer = pytorch.Trainer
 Accelerator = pytorch.accelerators.Accelerator
 ModelCheckpoint = pytorch.callbacks.ModelCheckpoint
 OnExceptionCheckpoint = pytorch.callbacks.OnExceptionCheckpoint
-CheckpointConnector = pytorch.trainer.connectors.checkpoint_connector._CheckpointConnector
 AsyncCheckpointIO = pytorch.plugins.AsyncCheckpointIO
 CheckpointIO = pytorch.plugins.CheckpointIO
 TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO

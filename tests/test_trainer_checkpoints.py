@@ -190,7 +190,7 @@ def test_a_kill_while_saving_leaves_the_previous_checkpoint_whole(tmp_path: Path
         saver = ModelCheckpoint(tmp_path, "x", every_n_train_steps=2, enable_version_counter=False)
         strategy = ReplicaStrategy(plan=PLAN, checkpoint_io=Fragile(6))
         fitter = trainer(strategy, max_steps=8, max_epochs=-1, gradient_clip_val=0.5, callbacks=[saver])
-        with pytest.raises(OSError, match="x.ckpt on node 0") if rank else pytest.raises(Killed):
+        with pytest.raises(OSError, match=r"x\.ckpt on node 0") if rank else pytest.raises(Killed):
             fitter.fit(Regressor(noisy_net, adam, decay=0.9), regression(shuffle=True), regression(8, seed=5))
         torch.distributed.barrier()
         assert len(folders(path)) == 2  # those of step 4, which the main file names, and those of step 6

@@ -124,7 +124,7 @@ class ShardedCheckpoints:
         s, nodes = self.strategy, entry.get("nodes") or {}
         assert s.lightning_module is not None
         tag, size = entry.get("ranks", nodes.get("tag")), entry.get("world_size", nodes.get("ranks"))
-        mine, absent = s.store.read_own(main, tag) if size == s.world_size else (None, [])
+        mine, absent = s.store.read_own(main, str(tag)) if size == s.world_size else (None, [])
         same_nodes = s._nodes is not None and (size, nodes.get("node_size")) == (s.world_size, s._nodes.node_size)
         if absent:
             rank_zero_warn(

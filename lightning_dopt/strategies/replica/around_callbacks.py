@@ -7,7 +7,17 @@ from typing import Any, Protocol
 from lightning_dopt.lightning import Callback
 
 
-class Hooks(Protocol):
+class LateHooks(Protocol):
+    """The hooks of a strategy that follow those of all callbacks."""
+
+    def after_validation_callbacks(self) -> None:
+        """After the callbacks of the start of validation."""
+
+    def after_training_callbacks(self) -> None:
+        """After the callbacks of the end of training."""
+
+
+class Hooks(LateHooks, Protocol):
     """The hooks of a strategy."""
 
     def after_backward(self) -> None:
@@ -23,14 +33,8 @@ class Hooks(Protocol):
     def before_validation(self) -> None:
         """Before the callbacks of the start of validation."""
 
-    def after_validation_callbacks(self) -> None:
-        """After the callbacks of the start of validation."""
-
     def log_distance(self) -> None:
         """At the end of validation."""
-
-    def after_training_callbacks(self) -> None:
-        """After the callbacks of the end of training."""
 
     def after_epoch(self) -> None:
         """At the end of an epoch."""
@@ -90,7 +94,7 @@ class AfterCallbacks(Callback):
         strategy: Of this fit.
     """
 
-    def __init__(self, strategy: Hooks) -> None:
+    def __init__(self, strategy: LateHooks) -> None:
         self.strategy = strategy
 
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
