@@ -32,7 +32,7 @@ def test_python_block_runs_as_a_script(index: int, tmp_path: Path) -> None:
     script.write_text(blocks("python")[index])
     out = run([sys.executable, script], tmp_path, ENVIRONMENT)
     if index == 0:
-        assert len(re.findall(r"bytes sent by this rank: [1-9]\d+", out)) == 2
+        assert "has sent 77 bytes of payload" in out
 
 
 def test_yaml_block_trains(tmp_path: Path) -> None:
