@@ -95,7 +95,7 @@ STRATEGIES: dict[str, Row] = {
     "dsoba": Row("dsoba", module=TwoLevels),
     "sparkle": Row("sparkle", module=TwoLevels, alone=True),
     "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
-    "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
+    "zeroth_order": Row("zeroth_order", module=_sgd),
     "pipeline": _pipeline({}, module=_plain),
     "sharded": Row("sharded", module=_plain),
     "qsdp": Row("qsdp", module=_plain, seeded=True),
@@ -140,13 +140,13 @@ OPTIONS: dict[str, Row] = {
     "sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4, alone=True),
     "sites over gloo": Row("diloco", _ROUNDS | _GLOO | {"within": 2}, ranks=4, alone=True),
     "shards over gloo": Row("flexdemo", _NODES | _GLOO, module=_plain, ranks=4),
-    "pipelines over gloo": _pipeline(_GLOO | {"pipeline_size": 2}, module=_plain, ranks=4, restarts=True),
+    "pipelines over gloo": _pipeline(_GLOO | {"pipeline_size": 2}, module=_plain, ranks=4),
     "pipeline with links": _pipeline({"activation_link": _LINK, "gradient_link": _LINK}, module=_plain),
     "pipeline with local losses": _pipeline({"schedule": "local"}, module=_plain),
     "replicas with dropout": Row("diloco", _ROUNDS, module=partial(Classifier, dropout=0.2), dropout=True),
     "pipeline with dropout": _pipeline({}, module=partial(_plain, dropout=0.2), dropout=True),
     "bilevel with dropout": Row("dsoba", module=partial(TwoLevels, 0.2), dropout=True),
-    "parallel passes": Row("zeroth_order", ignored=_BYTES, options={"parallel_passes": True}, module=_sgd),
+    "parallel passes": Row("zeroth_order", options={"parallel_passes": True}, module=_sgd),
 }
 
 RECIPES: dict[str, Row] = {

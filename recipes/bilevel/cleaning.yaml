@@ -28,8 +28,8 @@ trainer:
       upper: ed
       theta: 0.3
 model:
-  class_path: recipes.bilevel.HyperCleaning
+  class_path: lightning_dopt.recipes.bilevel.HyperCleaning
   init_args: {lower_lr: 0.3, upper_lr: 100.0, decay: 0.002, pixels: 64, samples: 1007}
 data:
-  class_path: recipes.bilevel.TwoLevelData
+  class_path: lightning_dopt.recipes.bilevel.TwoLevelData
   init_args: {dataset: digits, held_out: 0.3, corruption: 0.3, batch_size: 16, partition: dirichlet, alpha: 0.3}

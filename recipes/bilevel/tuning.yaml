@@ -28,8 +28,8 @@ trainer:
       upper: ed
       theta: 0.3
 model:
-  class_path: recipes.bilevel.DecayTuning
+  class_path: lightning_dopt.recipes.bilevel.DecayTuning
   init_args: {lower_lr: 0.3, upper_lr: 30.0, start: 0.005, pixels: 64}
 data:
-  class_path: recipes.bilevel.TwoLevelData
+  class_path: lightning_dopt.recipes.bilevel.TwoLevelData
   init_args: {dataset: digits, held_out: 0.3, corruption: 0.0, batch_size: 16, partition: dirichlet, alpha: 0.3}

@@ -25,8 +25,8 @@ trainer:
         blocks: layers
         method: {class_path: lightning_dopt.lowrank.CRNet, init_args: {recompute: none}}
 model:
-  class_path: recipes.llm.Llama
+  class_path: lightning_dopt.recipes.llm.Llama
   init_args: {n_layer: 12, n_head: 12, n_embd: 768, hidden: 2048, lr: 0.003, warmup_steps: 2000}
 data:
-  class_path: recipes.llm.TokenFiles
+  class_path: lightning_dopt.recipes.llm.TokenFiles
   init_args: {train: data/c4_train.bin, val: data/c4_val.bin, context: 256, batch_size: 64}

@@ -25,8 +25,8 @@ trainer:
         blocks: layers
         method: {class_path: lightning_dopt.lowrank.CRNet, init_args: {recompute: none}}
 model:
-  class_path: recipes.llm.Llama
+  class_path: lightning_dopt.recipes.llm.Llama
   init_args: {n_layer: 24, n_head: 32, n_embd: 2048, hidden: 5461, lr: 0.002, warmup_steps: 10000}
 data:
-  class_path: recipes.llm.TokenFiles
+  class_path: lightning_dopt.recipes.llm.TokenFiles
   init_args: {train: data/c4_train.bin, val: data/c4_val.bin, context: 256, batch_size: 16}

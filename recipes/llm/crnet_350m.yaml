@@ -25,8 +25,8 @@ trainer:
         blocks: layers
         method: {class_path: lightning_dopt.lowrank.CRNet, init_args: {recompute: none}}
 model:
-  class_path: recipes.llm.Llama
+  class_path: lightning_dopt.recipes.llm.Llama
   init_args: {n_layer: 24, n_head: 16, n_embd: 1024, hidden: 2736, lr: 0.003, warmup_steps: 6000}
 data:
-  class_path: recipes.llm.TokenFiles
+  class_path: lightning_dopt.recipes.llm.TokenFiles
   init_args: {train: data/c4_train.bin, val: data/c4_val.bin, context: 256, batch_size: 32}

@@ -25,8 +25,8 @@ trainer:
         blocks: layers
         method: {class_path: lightning_dopt.lowrank.CRNet, init_args: {recompute: none}}
 model:
-  class_path: recipes.llm.Llama
+  class_path: lightning_dopt.recipes.llm.Llama
   init_args: {n_layer: 8, n_head: 8, n_embd: 512, hidden: 1376, lr: 0.006, warmup_steps: 1000}
 data:
-  class_path: recipes.llm.TokenFiles
+  class_path: lightning_dopt.recipes.llm.TokenFiles
   init_args: {train: data/c4_train.bin, val: data/c4_val.bin, context: 256, batch_size: 64}

@@ -20,8 +20,8 @@ trainer:
     init_args:
       sync_every: 10
 model:
-  class_path: recipes.llm.ByteGPT
+  class_path: lightning_dopt.recipes.llm.ByteGPT
   init_args: {n_layer: 4, n_head: 4, n_embd: 256, context: 64, lr: 1.5e-3, warmup_steps: 40}
 data:
-  class_path: recipes.llm.TextFolder
+  class_path: lightning_dopt.recipes.llm.TextFolder
   init_args: {context: 64, batch_size: 8, max_bytes: 4000000, val_fraction: 0.006}

@@ -22,8 +22,8 @@ trainer:
         init_args:
           codec: {class_path: lightning_dopt.LowRank, init_args: {rank: 4}}
 model:
-  class_path: recipes.vision.TimmClassifier
+  class_path: lightning_dopt.recipes.vision.TimmClassifier
   init_args: {model_name: tiny, num_classes: 10, in_chans: 1, lr: 2.0e-3}
 data:
-  class_path: recipes.vision.ImageData
+  class_path: lightning_dopt.recipes.vision.ImageData
   init_args: {dataset: digits, batch_size: 32, image_size: 32}

@@ -25,8 +25,8 @@ trainer:
           warmup: [0.25, 0.0625]
           warmup_steps: 22
 model:
-  class_path: recipes.vision.TimmClassifier
+  class_path: lightning_dopt.recipes.vision.TimmClassifier
   init_args: {model_name: tiny, num_classes: 10, in_chans: 1, lr: 0.05, optimizer: sgd, momentum: 0.0, weight_decay: 1.0e-4}
 data:
-  class_path: recipes.vision.ImageData
+  class_path: lightning_dopt.recipes.vision.ImageData
   init_args: {dataset: digits, batch_size: 32, image_size: 32}

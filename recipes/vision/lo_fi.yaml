@@ -17,8 +17,8 @@ trainer:
   strategy:
     class_path: lightning_dopt.LoFiStrategy
 model:
-  class_path: recipes.vision.TimmClassifier
+  class_path: lightning_dopt.recipes.vision.TimmClassifier
   init_args: {model_name: tiny, num_classes: 10, in_chans: 1, lr: 5.0e-4}
 data:
-  class_path: recipes.vision.ImageData
+  class_path: lightning_dopt.recipes.vision.ImageData
   init_args: {dataset: digits, batch_size: 32, image_size: 32}

@@ -158,7 +158,8 @@ class PipelineCheckpoints:
         """Whether a stored layout has these ranks and this plan. The engine compares the plan as data."""
         s = self.strategy
         ranks, _, plan = stored.partition(", ")
-        return ranks == s.layout.partition(", ")[0] and (not plan or (s.plan is not None and is_text_of(plan, s.plan)))
+        same_plan = plan == "None" if s.plan is None else is_text_of(plan, s.plan)
+        return ranks == s.layout.partition(", ")[0] and (not plan or same_plan)
 
     def restore(self) -> None:
         """Restore the pipeline's state that :meth:`load` has read, if any."""

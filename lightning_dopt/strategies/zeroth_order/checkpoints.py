@@ -40,6 +40,8 @@ class ZerothOrderCheckpoints:
         self.resume = ExactResume()
         self.measured: tuple[Tensor, int] | None = None
         """Losses and inputs of the batches since the last step, from a checkpoint between two steps."""
+        self.ledger: State | None = None
+        """The counts of bytes from a checkpoint, until training starts."""
 
     def save(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
         """Write a small file for each rank, then the main file.
@@ -62,6 +64,7 @@ class ZerothOrderCheckpoints:
             "loops": checkpoint["loops"],
             "losses": s.steps.losses,
             "inputs": s.steps.inputs,
+            "ledger": s.steps.world.ledger.state_dict(),
         }
         save = s.store.write(path, int(checkpoint["global_step"]), own, storage_options)
         s.updates.finish(module)
@@ -96,6 +99,7 @@ class ZerothOrderCheckpoints:
             )
             return main
         self.measured = mine["losses"], mine["inputs"]
+        self.ledger = mine.get("ledger")  # files of earlier releases have none
         main["loops"] = mine["loops"]
         self.resume.load_state(mine["resume"], main)
         return main

@@ -214,6 +214,9 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         if self._checkpoints.measured is not None:
             self.steps.losses, self.steps.inputs = self._checkpoints.measured
             self._checkpoints.measured = None
+        if self._checkpoints.ledger is not None:
+            self.steps.world.ledger.load_state_dict(self._checkpoints.ledger)
+            self._checkpoints.ledger = None
         self._checkpoints.resume.on_train_start(self._trainer)
         if self.parallel_passes:
             with self._answers("comparison of random states"):
