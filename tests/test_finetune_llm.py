@@ -125,7 +125,7 @@ def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("strategy", "kind", "lora"), [("slow_link", "gpt2", 2), ("ddp", "llama", 0), ("sharded", "llama", 2)]
+    ("strategy", "kind", "lora"), [("slow_link", "gpt2", 2), ("ddp", "llama", 0), ("sharded", "gpt2", 2)]
 )
 def test_sigterm_saves_and_the_same_run_continues_bit_for_bit(strategy, kind, lora, chats, tmp_path, request) -> None:
     name = request.getfixturevalue(kind)
