@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import shutil
 import unicodedata
@@ -176,7 +177,8 @@ def test_sites_with_unequal_pictures_and_classes(tmp_path: Path, strategy: str) 
     def job(rank: int) -> tuple:
         module, seen = tiny(), Seen()
         run = trainer(STRATEGIES[strategy](), max_epochs=2, callbacks=[seen], default_root_dir=tmp_path)
-        run.fit(module, PictureFolder(sites[rank], batch_size=2))
+        with pytest.warns(UserWarning, match="freeze_statistics") if rank == 0 else contextlib.nullcontext():
+            run.fit(module, PictureFolder(sites[rank], batch_size=2))
         logged = {key: float(run.callback_metrics[f"val/{key}"]) for key in ("loss", "acc")}
         run.save_checkpoint(tmp_path / "end.ckpt")
         return module.label_names, seen.labels, run.global_step, logged

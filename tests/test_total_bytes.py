@@ -132,6 +132,19 @@ def test_the_total_continues_in_a_resumed_run(tmp_path):
     assert on_ranks(job) == [pytest.approx(1, abs=0.05), pytest.approx(0, abs=0.05)]
 
 
+def test_the_payload_of_a_zeroth_order_run_continues(tmp_path):
+    def job(rank):
+        counts = []
+        for path in (None, tmp_path / "step=2.ckpt"):
+            saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+            made = trainer("zeroth_order", max_steps=5, callbacks=[saver])
+            made.fit(Regressor(), regression(64), ckpt_path=path)
+            counts.append(int(made.callback_metrics["comm/bytes"]))
+        return counts
+
+    assert on_ranks(job) == [[5, 5], [5, 5]]
+
+
 def test_a_broadcast_is_counted_once_for_each_receiver():
     def job(rank):
         outside.begin()

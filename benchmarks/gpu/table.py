@@ -95,7 +95,7 @@ STRATEGIES: dict[str, Row] = {
     "dsoba": Row("dsoba", module=TwoLevels),
     "sparkle": Row("sparkle", module=TwoLevels, alone=True),
     "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
-    "zeroth_order": Row("zeroth_order", module=_sgd),
+    "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
     "pipeline": _pipeline({}, module=_plain),
     "sharded": Row("sharded", module=_plain),
     "qsdp": Row("qsdp", module=_plain, seeded=True),
@@ -146,7 +146,7 @@ OPTIONS: dict[str, Row] = {
     "replicas with dropout": Row("diloco", _ROUNDS, module=partial(Classifier, dropout=0.2), dropout=True),
     "pipeline with dropout": _pipeline({}, module=partial(_plain, dropout=0.2), dropout=True),
     "bilevel with dropout": Row("dsoba", module=partial(TwoLevels, 0.2), dropout=True),
-    "parallel passes": Row("zeroth_order", options={"parallel_passes": True}, module=_sgd),
+    "parallel passes": Row("zeroth_order", ignored=_BYTES, options={"parallel_passes": True}, module=_sgd),
 }
 
 RECIPES: dict[str, Row] = {

@@ -19,6 +19,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import KEY
+from lightning_dopt.lightning import rank_zero_warn
 
 from ..rates import rate_factor
 from ..sites import InputError, on_every_rank
@@ -89,6 +90,12 @@ class Finetune(LightningModule):
                 f"{type(self).__name__} takes its classes from a PictureFolder: pass one as the data module"
             )
         on_every_rank(self.trainer, lambda: self._build(data.classes, data.channels, self.pretrained))
+        normalizes_batches = any(getattr(module, "track_running_stats", False) for module in self.modules())
+        if stage == "fit" and data.sites_differ and normalizes_batches and not self.freeze_statistics:
+            rank_zero_warn(
+                "sites hold different classes, so BatchNorm learns other statistics at each, and the mean model may validate "
+                "badly: try --model.freeze_statistics true"
+            )
 
     def _build(self, classes: list[str], channels: int, pretrained: bool, config: dict[str, Any] | None = None) -> None:
         def create() -> Any:

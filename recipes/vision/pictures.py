@@ -72,6 +72,8 @@ class PictureFolder(LightningDataModule):
         self._given = classes
         self.classes: list[str] = []
         """The classes of all sites, after ``setup``."""
+        self.sites_differ = False
+        """Whether a site lacks some of the classes."""
         self.channels = 3
         """After ``setup``: 1 if the pictures of all sites are gray, otherwise 3."""
         self.splits: dict[str, list[Picture]] = {}
@@ -94,6 +96,7 @@ class PictureFolder(LightningDataModule):
         inner = sorted({picture.name.split("/")[1] for picture in pictures if picture.name.count("/") > 1})
         sites = gather(self.trainer, (labels, inner if len(labels) == 1 else [], folder.gray, self._given))
         self.classes = _classes([site[0] for site in sites], [site[1] for site in sites], [site[3] for site in sites])
+        self.sites_differ = any(site[0] != sites[0][0] for site in sites)
         self.channels = 1 if all(site[2] for site in sites) and can_compare(self.trainer) else 3
         if stage == "fit" and len(self.classes) < 2:
             hint = f", or name {Path(self.path, labels[0])}" if inner else ""
