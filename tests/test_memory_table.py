@@ -81,6 +81,7 @@ PLANS: dict[str, Callable[[], Plan]] = MADE | {
     "fedyogi": lambda: plans.fedyogi(4),
     "scallion": lambda: plans.scallion(RandK(0.2), 4),
     "sketched": lambda: plans.sketched(RandK(0.2), 4),
+    "slow_link": lambda: plans.slow_link(4),
     "streaming_diloco": lambda: plans.streaming_diloco(6, 2, 2),
     "dipaco": lambda: plans.dipaco([[0, 0], [0, 1], [1, 0], [1, 1]], ["a.*", "b.*"], 4),
     "dilocox": lambda: plans.dilocox(4, 4, keep=0.5, window=2, outer_momentum=0.3),

@@ -12,6 +12,7 @@ import importlib
 import logging
 import os
 import pickle
+import socket
 import sys
 import tempfile
 import time
@@ -212,10 +213,23 @@ def _rank(server: Connection, inherited: list[Connection]) -> None:
         os._exit(0)
 
 
+def _shared_store() -> dist.TCPStore:
+    """A store that ``init_process_group`` finds by its port. With port 0 torch may confuse it with a closed one."""
+    while True:
+        with socket.socket() as free:
+            free.bind((_HOST, 0))
+            port = free.getsockname()[1]
+        try:
+            return dist.TCPStore(_HOST, port, is_master=True, wait_for_workers=False, multi_tenant=True)
+        except dist.DistNetworkError as error:
+            if "in use" not in str(error):  # otherwise another process was faster
+                raise
+
+
 def _run_job(server: Connection, place: Place, job: bytes, port: int, timeout: float) -> None:
     store = None
     if place.rank == 0:  # torch shares this store; ranks that find none would sleep before they try again
-        store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
+        store = _shared_store()
         port = store.port
         server.send(port)
     node, local = (place.rank, 0) if place.shares else (0, place.rank)
