@@ -35,10 +35,10 @@ test: $(STAMP)  ## the whole test suite, but for the tests that download a model
 	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "not pretrained" $(PARALLEL)
 
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m pretrained --ignore tests/test_main_job.py
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m pretrained --ignore tests/recipes/test_main_job.py
 
 # Tests that start no processes and take seconds.
-QUICK := $(addprefix tests/test_,layers.py plan.py qsr.py outer.py later.py ledger.py places.py plain.py samples.py topology_static.py real_time_hub.py whole_files.py)
+QUICK := $(foreach name,layers plan qsr outer later ledger places plain samples topology_static real_time_hub whole_files,$(wildcard tests/test_$(name).py tests/*/test_$(name).py))
 
 check: lint  ## linters, types, and tests that start no processes: about a minute
 	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -m "not slow and not trainer" $(PARALLEL) $(QUICK)
@@ -71,7 +71,8 @@ wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, ru
 	$(PYTHON) -m venv .venv-wheel
 	.venv-wheel/bin/python -m pip install -q -c constraints.txt torch torchvision
 	.venv-wheel/bin/python -m pip install -q -c constraints.txt "$$(ls dist/*.whl)[finetune,test]"
-	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python -m pytest -q -p no:cacheprovider -c ../pyproject.toml -o pythonpath= ../tests/test_readme.py ../tests/test_main_job.py
+	cp -r tests README.md pyproject.toml dist  # away from the sources, which would hide the wheel
+	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python -m pytest -q tests/docs/test_readme.py tests/recipes/test_main_job.py
 
 oldest: ## the suite on the oldest versions that pyproject.toml claims
 	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest

@@ -24,12 +24,12 @@ gc.disable()  # importing torch and collecting tests create millions of objects 
 
 import numpy
 import pytest
-import startup
 import torch
 import torch.distributed as dist
-from full import FULL
 
 from lightning_dopt import ProcessGroupWorld
+from tests.support import startup
+from tests.support.full import FULL
 
 os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
 with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py

@@ -20,8 +20,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from torch import Tensor, nn
 
 import lightning_dopt as dopt
-from tests.broken import Processes
-from tests.trainer_tools import regression, trainer
+from tests.support.broken import Processes
+from tests.support.trainer_tools import regression, trainer
 
 RANKS, STEPS, EVERY = 2, 40, 5
 TIMEOUT, GRACE = 8.0, 20.0  # of the strategy; of what comes after it

@@ -7,9 +7,6 @@ freeze N    write the frozen files of format N that do not exist yet, with the i
 
 import sys
 from importlib import import_module
-from pathlib import Path
-
-sys.path.append(str(Path(__file__).parents[1]))  # trainer_tools
 
 if len(sys.argv) < 2 or sys.argv[1] not in ("names", "upgrading", "freeze"):
     sys.exit(__doc__)

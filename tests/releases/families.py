@@ -10,10 +10,10 @@ from lightning.pytorch import LightningModule, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from trainer_tools import trainer
 
 import lightning_dopt as dopt
 from lightning_dopt import asynchronous, callbacks, plans
+from tests.support.trainer_tools import trainer
 
 SAVED, STEPS = 7, 12
 """Saved within an epoch and within a round."""

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
-from trainer_tools import on_ranks
 
 from lightning_dopt.cli import DoptCLI
+from tests.support.trainer_tools import on_ranks
 
 from . import families, states
 

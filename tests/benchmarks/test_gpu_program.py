@@ -1,0 +1,38 @@
+"""``make gpu``: passes without a GPU, in small, and its page says what was measured."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.gpu.page import PAGE, page
+from tests.support.forked import run
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.slow
+@pytest.mark.trainer
+def test_it_passes_in_small(tmp_path: Path) -> None:
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    printed = run(
+        [sys.executable, "-m", "benchmarks.gpu", "--device", "cpu", "--rows", "diloco"], tmp_path, environment
+    )
+    assert "row diloco, ranks 2, GPUs one each, fine, apart 0" in printed
+    assert printed.count(" fine") > 27
+
+
+def test_the_page_says_what_was_measured() -> None:
+    found = PAGE.with_suffix(".json")
+    assert PAGE.read_text() == page(json.loads(found.read_text()) if found.exists() else None)
+
+
+def test_a_page_with_numbers() -> None:
+    rows = [{"codec": "Int8()", "error": "", "encode": 1.23456}, {"codec": "Sign()", "error": "bad"}]
+    text = page({"device": "A card", "date": "2026-01-01", "torch": "2", "codecs": rows})
+    assert "| Int8() | 1.235 | as expected |" in text
+    assert "| Sign() |  | bad |" in text

@@ -1,0 +1,51 @@
+"""Every strategy and callback lives through a run on the pretended GPU, and equals the CPU: the table of ``make gpu``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from importlib.util import find_spec
+
+import pytest
+import torch
+from lightning.pytorch.strategies import StrategyRegistry
+
+from benchmarks.gpu import life, table
+from lightning_dopt import callbacks
+from tests.support.device_tools import DEVICE, MARKS, device_ranks
+
+
+@pytest.fixture(scope="module")
+def device():
+    yield from device_ranks("benchmarks.gpu.life", *filter(find_spec, ("timm", "transformers", "peft", "torchft")))
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS) for name in table.TABLE])
+def test_row(device, name):
+    if name == "elastic_diloco":
+        pytest.importorskip("torchft")
+    life.check(device, name, DEVICE)
+
+
+def test_every_strategy_has_a_row():
+    ours = {
+        name for name, entry in StrategyRegistry.items() if entry["strategy"].__module__.startswith("lightning_dopt")
+    }
+    names = {name.removesuffix("_notebook") for name in ours}
+    assert len(names) >= 25
+    assert names == {row.strategy for row in table.STRATEGIES.values()} == set(table.STRATEGIES)
+
+
+def test_every_callback_has_a_row(tmp_path):
+    assert set(callbacks.__all__) == set(table.CALLBACKS)
+    for name, row in table.CALLBACKS.items():
+        (made,) = row.callbacks(str(tmp_path))
+        assert getattr(callbacks, name) in (type(made), type(getattr(made, "estimator", None)))
+
+
+def test_runs_that_differ_are_noticed():
+    weights = torch.ones(4)
+    expected = life.Result(weights, 1.0, {"val_loss": 1.0}, weights)
+    assert life.compare(expected, expected, life.EXACT) == 0.0
+    for change in ({"weights": weights + 1e-3}, {"predictions": weights + 1e-3}, {"metrics": {"val_loss": 1.01}}):
+        with pytest.raises(AssertionError):
+            life.compare(replace(expected, **change), expected, life.EXACT)

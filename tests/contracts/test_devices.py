@@ -1,0 +1,202 @@
+"""Every method on the pretended GPU, simulated: it equals the CPU, resumes from the host, and reads no number in a step."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from inspect import signature
+from unittest import mock
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from benchmarks.compressors import COMPRESSORS
+from lightning_dopt import optim, plans
+from lightning_dopt.comm import lockstep
+from lightning_dopt.engine.checks import ParameterChecks
+from lightning_dopt.engine.distance import sketch
+from lightning_dopt.engine.drift import Drift
+from lightning_dopt.pipeline.links import AQSGD, Clapping, Direct, MessageInfo, Plain, Spec
+from lightning_dopt.strategies.replica.start import refuse_optimizers
+from tests.plans.test_plans import MADE
+from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
+from tests.support.zoo import PLANS
+
+pytestmark = MARKS
+SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
+OPTIMIZERS = [
+    lambda weights: torch.optim.AdamW(weights, lr=1e-2, eps=1e-4, foreach=False, fused=False),
+    lambda weights: torch.optim.SGD(weights, lr=1e-2, momentum=0.9, foreach=False),
+    lambda weights: torch.optim.SGD(weights, lr=1e-2, foreach=False),
+]
+MORE = {
+    "buckets": dopt.Plan([dopt.Sync(what=dopt.Gradients(bucket_mb=0.002), codec=dopt.ErrorFeedback(dopt.Int8()))]),
+    "clipped": dopt.Plan([dopt.Sync(combine=dopt.Clipped())]),
+}
+PARTS = {name: plan for name, plan in PLANS.items() if name not in plans.__all__} | MORE
+READS = {"l-greco", "byte budget", "choco budget", "l_greco", "dilocox", "fedce", "fedzip"}
+"""Methods that choose by values, which the host reads once per round."""
+
+
+@pytest.fixture(scope="module")
+def device():
+    yield from device_ranks(__name__)
+
+
+def drawn(shape, seed, device):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed)).to(device, non_blocking=True)
+
+
+def plan_of(name):
+    """A combination of components, or a published method with short rounds."""
+    if name in PARTS:
+        return PARTS[name]
+    options = {"sync_every": 2, "overlap": 1, "fragments": 2}
+    if MADE[name] is getattr(plans, name, None):
+        return MADE[name](**{key: value for key, value in options.items() if key in signature(MADE[name]).parameters})
+    return MADE[name]()
+
+
+def world_size(plan):
+    for n in (2, 3):
+        with contextlib.suppress(ValueError):
+            plan.check(n)
+            return n
+    return 4
+
+
+def accepted(plan):
+    """An optimizer that the plan can work with."""
+    for make in OPTIMIZERS[any(s.what.slot == "optimizer" and s.what.key == "momentum_buffer" for s in plan) :]:
+        with contextlib.suppress(ValueError):
+            refuse_optimizers(plan, [make([torch.zeros(1)])])
+            return make
+    raise AssertionError(plan)
+
+
+def simulation(plan, device):
+    def init(rank):
+        return {name: 0.1 * drawn(shape, 0, device) for name, shape in SHAPES.items()}
+
+    def backward(rank, weights, step):
+        for p in weights.values():
+            p.grad = p.detach() + drawn(p.shape, 100 * step + rank, device)
+
+    return dopt.Simulation(plan, world_size(plan), init, backward, accepted(plan))
+
+
+def by_host(state):
+    """As Lightning loads a checkpoint."""
+    file = io.BytesIO()
+    torch.save(state, file)
+    file.seek(0)
+    return torch.load(file, map_location="cpu", weights_only=False)
+
+
+def resumed_midway(plan, device):
+    """The weights at the end, and the reads of the host in steps, except the checks that belong to rounds."""
+    run, half = simulation(plan, device), 1 if all(s.when.due(1) and s.when.due(2) for s in plan) else 2
+    checked, finite = [], ParameterChecks.finite
+
+    def counted(self, lanes, label, step, rare=False):
+        before = waits()[0]
+        finite(self, lanes, label, step, rare)
+        checked.append(rare * (waits()[0] - before))
+
+    with mock.patch.object(ParameterChecks, "finite", counted):
+        run.run(half)
+        lockstep([engine.land() for engine in run.engines])
+        for engine in run.engines:
+            engine.load_state_dict(by_host(engine.state_dict()))
+        checked.clear()
+        with mock.patch.object(Drift, "in_anchors", return_value=False):
+            before = waits()[0]
+            run.run(half + 1)
+            reads = waits()[0] - before - sum(checked)
+    run.finish()
+    return torch.cat([p.detach().cpu().flatten() for replica in run.replicas for p in replica.values()]), reads
+
+
+def on_both(place, name):
+    return [resumed_midway(plan_of(name), device) for device in (DEVICE, "cpu")]
+
+
+@pytest.mark.parametrize("name", [*PARTS, *(name for name in MADE if name not in PARTS)])
+def test_methods(device, name):
+    (((there, reads), (here, _)),) = device.run(on_both, 1, DEVICE, name)
+    torch.testing.assert_close(there, here, rtol=0, atol=1e-5)
+    assert reads == 0 or name in READS
+
+
+def optimized(place, name):
+    ends = []
+    for device in (DEVICE, "cpu"):
+        weights = [drawn(shape, 0, device).requires_grad_() for shape in ((48, 40), (48,))]
+        inner = [torch.optim.SGD([p], lr=0.1, momentum=0.9, foreach=False) for p in weights]
+        arguments = {"Combined": inner, "Dion2": [weights[:1]], "RandomScaling": inner[:1]}.get(name, [weights])
+        optimizer, reads = getattr(optim, name)(*arguments), 0
+        for step in range(3):
+            for p in weights:
+                p.grad = drawn(p.shape, step + 1, device)
+            before = waits()[0]
+            optimizer.step()
+            reads += waits()[0] - before
+            optimizer.load_state_dict(by_host(optimizer.state_dict()))
+        ends.append((torch.cat([p.detach().cpu().flatten() for p in weights]), reads))
+    return ends
+
+
+@pytest.mark.parametrize("name", optim.__all__)
+def test_optimizers(device, name):
+    (((there, reads), (here, _)),) = device.run(optimized, 1, DEVICE, name)
+    torch.testing.assert_close(there, here)
+    assert reads == 0
+
+
+def passed(place, link):
+    ends = []
+    for device in (DEVICE, "cpu"):
+        sender, receiver, before = {}, {}, waits()[0]
+        for step in range(3):
+            x, info = drawn((8, 48), step, device), MessageInfo(0, fresh=not step, samples=torch.arange(8), seed=step)
+            got = link.decode(link.encode(x, sender, info), Spec((8, 48), x.dtype, x.device), receiver, info)
+        assert got.device == x.device
+        ends.append((waits()[0] - before, got.cpu()))
+    return ends
+
+
+@pytest.mark.parametrize(
+    "link", [Plain(), Direct(dopt.Int8()), Clapping("FU", 0.5, dopt.TopK(0.1)), AQSGD(dopt.Int4())], ids=repr
+)
+def test_pipeline_messages(device, link):
+    (((reads, there), (_, here)),) = device.run(passed, 1, DEVICE, link)
+    torch.testing.assert_close(there, here)
+    assert reads == 0
+
+
+def on_unlike_models(place):
+    """For each codec, what two models of GPU decode of one message; then their sketches of one vector, and the CPU's."""
+    from tests.support.pretended_gpu import set_model
+
+    x, found = drawn((48, 40), 0, DEVICE), {}
+    payloads = {codec: codec.encode(x, 5) for codec in COMPRESSORS}
+    try:
+        for model in (0, 7):
+            set_model(model)
+            for codec, payload in payloads.items():
+                found.setdefault(repr(codec), []).append(codec.decode(payload, x.shape, x.dtype, 5).cpu())
+            found.setdefault("sketch", []).append(sketch([x.flatten()], 1).cpu())
+            found.setdefault("own", []).append(
+                torch.rand(4, device=DEVICE, generator=torch.Generator(DEVICE).manual_seed(1)).cpu()
+            )
+    finally:
+        set_model(0)
+    found["sketch"].append(sketch([x.flatten().cpu()], 1))
+    return found
+
+
+def test_shared_random_numbers_do_not_depend_on_the_model_of_the_gpu(device):
+    (found,) = device.run(on_unlike_models, 1, DEVICE)
+    assert not torch.equal(*found.pop("own"))
+    assert [name for name, (first, *others) in found.items() if not all(map(first.equal, others))] == []

@@ -1,0 +1,46 @@
+"""The notebooks of the documentation run in a kernel, as their readers run them."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.full import FULL
+
+NOTEBOOKS = sorted((Path(__file__).parents[2] / "docs" / "notebooks").glob("*.ipynb"))
+SHORTER = {
+    "diloco": {"max_steps=200": "max_steps=40"},
+    "gossip": {"in range(30)": "in range(2)", "range(20, 601, 20)": "range(20, 41, 20)"},
+}
+"""What is put in the place of what, unless ``FULL=1``."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)  # a new interpreter takes its time to import where processes share few cores
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
+    root = str(path.parents[2])
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH")))))
+    text = path.read_text()
+    for long, short in SHORTER[path.stem].items():
+        assert text.count(long) == 1
+        text = text if FULL else text.replace(long, short)
+    notebook = nbformat.reads(text, 4)
+    client = nbclient.NotebookClient(notebook, timeout=200, resources={"metadata": {"path": str(tmp_path)}})
+    with tempfile.TemporaryDirectory() as sockets:  # ranks of other tests can take a port before the kernel binds it
+        client.config.KernelManager.merge({"transport": "ipc", "ip": f"{sockets}/kernel"})
+        client.execute()
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_shows_its_results(path: Path) -> None:
+    """They are read on the web, too, where nothing runs."""
+    cells = [cell for cell in json.loads(path.read_text())["cells"] if cell["cell_type"] == "code"]
+    kinds = [output["output_type"] for cell in cells for output in cell["outputs"]]
+    assert "display_data" in kinds
+    assert "error" not in kinds

@@ -1,0 +1,147 @@
+"""The planner: known cases, what must hold for all links, and the lines that fix its choice."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+import lightning_dopt as dopt
+from lightning_dopt import Link, Plan, ReplicaStrategy
+from lightning_dopt.cli import BadInputError, run
+from lightning_dopt.forecast import forecast, square_layers
+from lightning_dopt.planner import Candidate, choose, evidence
+from lightning_dopt.planner.choice import in_one_message
+from tests.cli.test_cli import command
+
+SMALL = square_layers(1_030_000, 144)
+LARGE = square_layers(125_000_000, 2048)
+
+
+@pytest.mark.parametrize(
+    ("n", "model", "link", "step_seconds", "steps", "method", "options"),
+    [
+        (4, SMALL, Link(20, 25), 0.13, 6000, "streaming_diloco", (12, 2, "e3m0")),
+        (4, SMALL, Link(5, 25), 0.13, 6000, "streaming_diloco", (20, 6, "e3m0")),
+        (4, SMALL, Link(1, 5), 0.13, 6000, "streaming_diloco", (16, 4, "sign")),
+        (4, SMALL, Link(1000, 1), 0.13, 6000, "compressed_ddp", ()),
+        (4, SMALL, Link(20, 25), 0.13, 200, "terngrad", ()),  # too few rounds for local steps
+        (8, LARGE, Link(100, 40), 1.0, 50_000, "streaming_diloco", (64, 4, "e3m0")),
+        (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "compressed_ddp", ()),
+        (4, SMALL, Link(), 0.13, 6000, "ddp", ()),
+        (8, LARGE, Link(), 1e-3, 1_000_000, "ddp", ()),
+        (130, SMALL, Link(20, 25), 0.13, 6000, "compressed_ddp", ()),  # local steps: nothing was measured
+    ],
+)
+def test_known_cases(
+    n: int, model: Any, link: Link, step_seconds: float, steps: int, method: str, options: tuple[object, ...]
+) -> None:
+    best = choose(n, model, steps, link, step_seconds).best
+    assert best.method == method
+    assert tuple(best.options[name] for name in ("sync_every", "overlap", "codec") if best.options) == options
+    assert (best.loss is None) is False
+
+
+def test_a_faster_link_is_never_worse() -> None:
+    """Preferences for DDP, for fewer bytes and against one bit cost at most 12 %."""
+    links = [Link(mbit, 5) for mbit in (0.2, 1, 5, 20, 100, 1000, 10_000)]
+    times = [choose(4, SMALL, 6000, link, 0.13).best.seconds_to_loss()[1] for link in links]
+    assert all(faster <= 1.13 * slower for slower, faster in pairwise(times))
+    assert times[-1] < 0.9 * times[0]
+    assert min(times) >= 6000 * 0.13
+
+
+def test_costs_are_those_of_the_forecast() -> None:
+    """Of all candidates, in the long run: the difference of two forecasts."""
+    link = Link(20, 25)
+    for candidate in choose(4, SMALL, 1000, link, 0.13).candidates:
+        gradients = "sync_every" not in candidate.options
+        plan = in_one_message(candidate.plan) if gradients else candidate.plan
+        period = int(candidate.options.get("sync_every", 1))
+        short, long = (forecast(plan, 4, SMALL, rounds * period, link, 0.13) for rounds in (2, 4))
+        assert (long.seconds - short.seconds) / (2 * period) == pytest.approx(candidate.seconds_per_step, rel=0.01)
+        assert (long.bytes[0] - short.bytes[0]) / (2 * period) == pytest.approx(candidate.bytes_per_step, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("n", "parameters", "steps", "sync_every", "overlap", "codec", "measured"),
+    [  # docs/slow_links.md and docs/end_to_end.md: the loss of DDP is 1.805, 1.306, 1.229 and 2.007
+        (4, 1_030_000, 400, 8, 0, "int8", 1.838 / 1.805),
+        (4, 1_030_000, 400, 8, 3, "e3m0", 1.920 / 1.805),
+        (4, 250_000, 2000, 8, 0, "int8", 1.325 / 1.306),
+        (4, 250_000, 2000, 8, 3, "e3m0", 1.362 / 1.306),
+        (4, 250_000, 6000, 8, 3, "e3m0", 1.237 / 1.229),
+        (2, 1_030_000, 300, 25, 0, "int8", 2.315 / 2.007),
+        (8, 178_000_000, 10**9, 30, 0, "int8", 1.024),  # arXiv 2607.03011, long runs
+        (128, 178_000_000, 10**9, 30, 0, "int8", 1.165),
+    ],
+)
+def test_measured_losses_are_in_the_range(
+    n: int, parameters: int, steps: int, sync_every: int, overlap: int, codec: str, measured: float
+) -> None:
+    loss = evidence.local_steps(n, parameters, steps, sync_every, overlap, codec)
+    assert loss is not None
+    assert loss.low <= measured - 1 <= loss.high
+    assert loss.low <= loss.likely <= loss.high
+
+
+def test_the_printed_lines_make_the_chosen_plan(tmp_path: Path) -> None:
+    chosen = choose(4, SMALL, 6000, Link(20, 25), 0.13)
+    kinds: dict[tuple[str, object], Candidate] = {}
+    for candidate in chosen.candidates:
+        kinds[candidate.method, candidate.options.get("codec")] = candidate
+    assert len(kinds) == 6
+    for candidate in kinds.values():
+        scope: dict[str, Any] = {"dopt": dopt}
+        exec(candidate.python, scope)
+        read = yaml.safe_load(candidate.yaml)["strategy"]
+        if candidate.method == "ddp":
+            assert scope["strategy"] == read == "ddp"
+            continue
+        assert scope["strategy"].plan == candidate.plan
+        (tmp_path / "c.yaml").write_text(f"trainer:\n  devices: 2\n  {candidate.yaml}\n")
+        strategy = command(["-c", str(tmp_path / "c.yaml")]).trainer.strategy
+        assert isinstance(strategy, ReplicaStrategy)
+        assert strategy.plan == candidate.plan
+
+
+def test_the_command_prints_the_choice(capsys: pytest.CaptureFixture[str]) -> None:
+    given = "--parameters 1.03M --mbit 20 --ms 25 --step-seconds 0.13 --steps 6000"
+    run(["tune", "-n", "4", *given.split()])
+    text = capsys.readouterr().out
+    assert "1,030,000 parameters in 5 tensors (4.12 MB), 4 ranks, 6000 steps of 0.13 s, 20 Mbit/s, 25 ms" in text
+    assert text.count("\n-> ") == 1
+    assert "\n-> streaming_diloco e3m0, every 12 steps " in text
+    assert "why: steps are " in text
+    assert "\nPython   strategy = dopt.ReplicaStrategy(plan=dopt.plans.streaming_diloco(sync_every=12, " in text
+    assert "\nYAML     strategy: {name: streaming_diloco, sync_every: 12, " in text
+    run(["tune", "-n", "130", *given.split()])
+    assert "not measured" in capsys.readouterr().out
+    run(["tune", "-n", "2", "--model", "torch.nn.Linear", "--model.in_features=3", "--model.out_features=2"])
+    assert "8 parameters in 2 tensors" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("-n 1", r"choose\(n=1\): must be an integer of at least 2"),
+        ("--step-seconds 0", r"choose\(step_seconds=0.0\): must be a number in \(0, inf\)"),
+        ("--mbit -3", r"Link\(mbit=-3.0\): must be a number in \[0, inf\)"),
+        ("--parameters x", "--parameters"),
+        ("--mbits 3", "did you mean --mbit?"),
+        ("--model torch.nn.Identity", "at least one trainable parameter"),
+    ],
+)
+def test_errors_are_one_line(words: str, message: str) -> None:
+    with pytest.raises(BadInputError, match=message) as error:
+        run(["tune", *words.split()])
+    assert "\n" not in str(error.value)
+
+
+def test_terngrad_keeps_no_residual() -> None:
+    """Error feedback of this codec would keep 20 times the gradient: its error is as large as what it packs."""
+    assert "ErrorFeedback" not in repr(dopt.plans.terngrad())
+    assert isinstance(dopt.plans.terngrad(), Plan)

@@ -1,0 +1,179 @@
+"""The recipes as a part of the package: their two import names, `dopt recipes`, and running one by its name."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lightning_dopt_command import BadInputError, main, recipes
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def python(code: str, folder: Path) -> str:
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    done = subprocess.run([sys.executable, "-c", code], cwd=folder, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def refusal(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    with pytest.raises(SystemExit, match="2"):
+        main(words)
+    (line,) = capsys.readouterr().err.splitlines()
+    return line
+
+
+@pytest.fixture
+def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    return tmp_path
+
+
+def test_the_wheel_lists_every_package() -> None:
+    listed = re.search(r"^packages = \[.*?^\]", (ROOT / "pyproject.toml").read_text(), re.DOTALL | re.MULTILINE)[0]
+    sources = [
+        file for top in ("lightning_dopt", "lightning_dopt_command", "recipes") for file in (ROOT / top).rglob("*.py")
+    ]
+    folders = {".".join(file.parent.relative_to(ROOT).parts) for file in sources}
+    assert set(re.findall(r'"(.*?)"', listed)) == {re.sub("^recipes", "lightning_dopt.recipes", f) for f in folders}
+
+
+def test_both_names_give_one_module() -> None:
+    import lightning_dopt.recipes.llm.model as full
+
+    import recipes.llm.model as short
+    from recipes.llm import ByteGPT
+
+    assert short is full
+    assert ByteGPT is full.ByteGPT
+    assert ByteGPT.__module__ == full.__spec__.name == "lightning_dopt.recipes.llm.model"
+
+
+def test_the_class_path_of_a_checkpoint_is_imported_with_the_full_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    import lightning_dopt.recipes.llm as full
+
+    monkeypatch.delitem(sys.modules, "recipes.llm")
+    importlib.reload(full)
+    assert sys.modules["recipes.llm"] is full
+
+
+@pytest.mark.parametrize("package", [True, False])
+def test_recipes_of_the_working_directory_go_first(tmp_path: Path, package: bool) -> None:
+    (tmp_path / "recipes" / "llm").mkdir(parents=True)
+    (tmp_path / "recipes" / "llm" / "mine.yaml").touch()  # a folder without code hides nothing
+    (tmp_path / "recipes" / "vision.py").touch()
+    if package:
+        (tmp_path / "recipes" / "__init__.py").touch()
+    code = "from importlib.util import find_spec; from lightning_dopt_command import recipe_imports as r; r.install()\n"
+    code += "print(find_spec('recipes.vision').origin, find_spec('recipes.llm').origin, find_spec('recipes.no'))"
+    assert python(code, tmp_path).split() == [
+        f"{tmp_path}/recipes/vision.py",
+        f"{ROOT}/recipes/llm/__init__.py",
+        "None",
+    ]
+
+
+def test_the_list_names_every_file_and_needs_no_torch(tmp_path: Path) -> None:
+    text = python(
+        "import sys, lightning_dopt_command as c; c.main(['recipes']); assert 'torch' not in sys.modules", tmp_path
+    )
+    for file in (ROOT / "recipes").rglob("*.yaml"):
+        summary = file.read_text().splitlines()[0].removeprefix("# ")
+        assert re.search(rf"^{file.parent.name}/{file.stem} +{re.escape(summary)}$", text, re.MULTILINE)
+
+
+def test_a_copy_overwrites_nothing_unless_forced(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["recipes", "copy", "llm/diloco"])
+    main(["recipes", "copy", "llm/diloco"])  # the same content
+    assert "would overwrite diloco.yaml" in refusal(capsys, "recipes", "copy", "vision/diloco")
+    assert Path("diloco.yaml").read_text() == (ROOT / "recipes/llm/diloco.yaml").read_text()
+    main(["recipes", "copy", "vision/diloco", "--force"])
+    assert Path("diloco.yaml").read_text() == (ROOT / "recipes/vision/diloco.yaml").read_text()
+
+
+def test_a_copy_brings_the_sample_data(empty: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (empty / "all" / "a" / "b").mkdir(parents=True)
+    for name in ("a/b.yaml", "a/b/chats.jsonl", "a/other.jsonl"):
+        (empty / "all" / name).write_text(name)
+    monkeypatch.setattr(recipes, "FOLDER", empty / "all")
+    main(["recipes", "copy", "a/b"])
+    assert {f.name: f.read_text() for f in empty.glob("*.*")} == {
+        "b.yaml": "a/b.yaml",
+        "chats.jsonl": "a/b/chats.jsonl",
+    }
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("recipes copy llm/dilco", "unknown recipe 'llm/dilco': did you mean 'llm/diloco'?"),
+        ("recipes copy", "takes no arguments or `copy NAME [--force]`"),
+        ("fit -c diloco", "did you mean 'llm/diloco' or 'vision/diloco'?"),
+        ("validate --config=llm/gosip", "did you mean 'llm/gossip'?"),
+        ("tune -c xyz.yaml", "nor a recipe of that name: `dopt recipes` lists the recipes"),
+    ],
+)
+def test_a_wrong_name_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str], words: str, said: str) -> None:
+    assert said in refusal(capsys, *words.split())
+
+
+def test_a_file_goes_before_a_recipe_of_its_name(empty: Path) -> None:
+    packaged = str(ROOT / "recipes/llm/ddp.yaml")
+    assert recipes.with_files(["-c", "llm/ddp", "-c=recipes/llm/ddp.yaml"]) == ["-c", packaged, f"-c={packaged}"]
+    with pytest.raises(BadInputError, match="did you mean 'llm/ddp'"):
+        recipes.with_files(["-c", "llm/ddp.yaml"])
+    Path("llm").mkdir()
+    Path("llm/ddp").touch()
+    words = ["-c", "llm/ddp", "-c", "{seed_everything: 1}", "--name", "llm/gossip"]
+    assert recipes.with_files(words) == words
+
+
+def test_a_missing_extra_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("needs_peft.py").write_text("raise ModuleNotFoundError(\"No module named 'peft'\", name='peft')")
+    said = refusal(capsys, "fit", "--model=needs_peft.Model")
+    assert said == "dopt fit: this recipe needs peft: pip install 'lightning_dopt[finetune]'"
+
+
+def test_what_a_strategy_refuses_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    options = [
+        "--model=lightning.pytorch.demos.boring_classes.DemoModel",
+        "--trainer.devices=1",
+        "--trainer.logger=false",
+    ]
+    options += ["--data=lightning.pytorch.demos.boring_classes.BoringDataModule", "--trainer.max_steps=1"]
+    with pytest.raises(SystemExit, match="2"):
+        main(["fit", *options, "--trainer.strategy=zeroth_order"])
+    assert (
+        capsys.readouterr().err.splitlines()[-1].startswith("dopt fit: ZerothOrderStrategy: configure_optimizers must")
+    )
+
+
+def test_recipes_import_each_other_by_relative_names() -> None:
+    """So they work under both names, and in a copy of the folder."""
+    absolute = re.compile(r"^\s*(from|import) (lightning_dopt\.)?recipes\b", re.MULTILINE)
+    assert not [
+        file for file in (ROOT / "recipes").rglob("*.py") if file.stem != "demo" and absolute.search(file.read_text())
+    ]
+
+
+def test_the_store_says_which_checkpoint_cannot_be_read(
+    empty: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(empty))
+    Path("cut.ckpt").touch()
+    options = [
+        "--model=lightning.pytorch.demos.boring_classes.BoringModel",
+        "--trainer.devices=1",
+        "--trainer.logger=false",
+    ]
+    with pytest.raises(SystemExit, match="2"):
+        main(["fit", *options, "--trainer.strategy=diloco", "--trainer.max_steps=1", "--ckpt_path=~/cut.ckpt"])
+    assert capsys.readouterr().err.splitlines()[-1].startswith(f"dopt fit: cannot read the checkpoint {empty}/cut.ckpt")

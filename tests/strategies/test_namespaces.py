@@ -1,0 +1,76 @@
+"""Projects that import ``pytorch_lightning`` instead of ``lightning``."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support.forked import Forked
+
+pytestmark = [
+    pytest.mark.skipif(find_spec("pytorch_lightning") is None, reason="needs the package pytorch_lightning"),
+    pytest.mark.timeout(400),  # imports take their time where processes share few cores
+]
+
+SCRIPT = """
+import sys
+import pytorch_lightning
+import lightning_dopt
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+class Module(pytorch_lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 1)
+
+    def training_step(self, batch, batch_idx):
+        return self.layer(batch[0]).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    def on_train_end(self):
+        if self.trainer.is_global_zero:
+            strategy = type(self.trainer.strategy).__name__
+            print(strategy, self.trainer.global_step, "lightning.pytorch" in sys.modules, flush=True)
+
+trainer = pytorch_lightning.Trainer(
+    strategy="diloco_notebook", accelerator="cpu", devices=2, max_steps=3, logger=False, enable_checkpointing=False,
+    enable_progress_bar=False,
+)
+trainer.fit(Module(), DataLoader(TensorDataset(torch.ones(16, 2)), 2))
+"""
+
+
+LATE = """
+import pytorch_lightning
+from lightning_dopt import strategies
+strategies.register()  # what an import of lightning_dopt does here, had it not been imported before
+pytorch_lightning.Trainer(strategy="diloco", accelerator="cpu", devices=2)
+"""
+
+
+def test_a_project_on_pytorch_lightning_trains(tmp_path: Path) -> None:
+    script = tmp_path / "project.py"
+    script.write_text(SCRIPT)
+    paths = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
+    command, environment = [sys.executable, str(script)], {**os.environ, "PYTHONPATH": paths}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=tmp_path)
+    assert "DiLoCoStrategy 3 False" in done.stdout, done.stderr[-3000:]
+
+
+def test_the_other_package_is_told_what_to_do(tmp_path: Path) -> None:
+    """In a fork of this process, which has imported ``lightning``."""
+    script = tmp_path / "project.py"
+    script.write_text(LATE)
+    with open(tmp_path / "log", "w") as log:
+        assert Forked([sys.executable, script], cwd=tmp_path, stdout=log, stderr=log).wait() != 0
+    last = (tmp_path / "log").read_text().splitlines()[-1]
+    assert "builds on 'lightning'" in last
+    assert "DOPT_LIGHTNING=pytorch_lightning" in last

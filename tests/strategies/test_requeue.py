@@ -1,0 +1,177 @@
+"""SLURM's warning of the time limit, and preemption: one whole checkpoint, and a run that continues exactly."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch import Tensor, nn
+
+from lightning_dopt import (
+    AsyncGossipStrategy,
+    AsyncLocalStrategy,
+    CompressedDDPStrategy,
+    DiLoCoStrategy,
+    GossipStrategy,
+    PipelineStrategy,
+)
+from lightning_dopt.strategies.processes import stop_signal
+from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
+
+STRATEGIES: dict[str, Any] = {
+    "meets in every step": CompressedDDPStrategy,
+    "gossip": GossipStrategy,
+    "short rounds": lambda: DiLoCoStrategy(4),
+    "one long round": lambda: DiLoCoStrategy(1000),
+}
+
+
+class Here(SLURMEnvironment):
+    """This machine as a node of a cluster."""
+
+    def resolve_root_node_address(self, nodes: str) -> str:
+        return "127.0.0.1"
+
+
+class Warned(Callback):
+    """Sends the signal, later on rank 1, as ``srun`` does."""
+
+    signal = signal.SIGUSR1
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        time.sleep(0.02)
+        if trainer.global_step == 5 + trainer.global_rank:
+            os.kill(os.getpid(), self.signal)
+
+
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_a_preempted_run_is_resumed_exactly(name: str, tmp_path: Path) -> None:
+    """SIGTERM reaches rank 1 a step later; what a callback saves on the exception belongs together and holds the mean."""
+
+    class Ended(Warned):
+        signal = signal.SIGTERM
+
+    def job(rank: int) -> tuple[Tensor, Tensor]:
+        stop_signal.STOP_EARLY = 0.1
+        ends = []
+        for callbacks, ckpt in (
+            ((), None),
+            ((Ended(), OnExceptionCheckpoint(tmp_path)), None),
+            ((), tmp_path / "on_exception.ckpt"),
+        ):
+            module = Regressor(optimizer=adam)
+            made = trainer(STRATEGIES[name](), max_steps=40, max_epochs=-1, callbacks=list(callbacks))
+            with pytest.raises(SIGTERMException) if callbacks else nullcontext():
+                made.fit(module, regression(64, shuffle=True), ckpt_path=ckpt)
+            if not callbacks:
+                ends.append(flat(module))
+        return ends[0], ends[1]
+
+    for undisturbed, resumed in on_ranks(job, timeout=90.0):
+        assert torch.equal(undisturbed, resumed)
+    assert len(list(tmp_path.glob("on_exception.ckpt.replicas/*"))) == 1
+
+
+def test_a_run_that_is_stopped_between_two_epochs_goes_on_exactly(tmp_path: Path) -> None:
+    """Then no loader has begun with the new epoch, for which it will draw random numbers."""
+
+    class Ended(Callback):
+        def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+            if trainer.current_epoch == 0:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def job(rank: int) -> tuple[Tensor, Tensor]:
+        ends = []
+        for callbacks, ckpt in (
+            ((), None),
+            ((Ended(), OnExceptionCheckpoint(tmp_path)), None),
+            ((), tmp_path / "on_exception.ckpt"),
+        ):
+            torch.manual_seed(1)
+            module = Regressor(lambda: nn.Sequential(nn.Dropout(0.5), nn.Linear(4, 1)))
+            made = trainer(CompressedDDPStrategy(), max_steps=20, callbacks=list(callbacks))
+            with pytest.raises(SIGTERMException) if callbacks else nullcontext():
+                made.fit(module, regression(64, shuffle=True), ckpt_path=ckpt)
+            ends.append(flat(module))
+        return ends[0], ends[2]
+
+    for undisturbed, resumed in on_ranks(job):
+        assert torch.equal(undisturbed, resumed)
+
+
+def as_slurm_starts(rank: int, bin_: Path) -> None:
+    """Let this process believe that it is one of two tasks of job 7."""
+    place = {"PROCID": rank, "LOCALID": rank, "NTASKS": 2, "JOB_ID": 7, "NODEID": 0, "NTASKS_PER_NODE": 2, "NNODES": 1}
+    os.environ.update({f"SLURM_{key}": str(value) for key, value in place.items()})
+    os.environ.update(SLURM_JOB_NAME="train", SLURM_NODELIST="localhost", PATH=f"{bin_}:{os.environ['PATH']}")
+
+
+@pytest.fixture
+def scontrol(tmp_path: Path) -> Path:
+    """A folder with a program of that name, which notes what it is asked in the file ``requeued``."""
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\necho $* >> {tmp_path}/requeued\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    return tmp_path
+
+
+@pytest.mark.parametrize("name", [*STRATEGIES, "pipeline"])
+def test_the_job_is_saved_and_requeued(name: str, scontrol: Path, tmp_path: Path) -> None:
+    def job(rank: int) -> tuple[Tensor, Tensor, Tensor]:
+        as_slurm_starts(rank, scontrol)
+        stop_signal.REQUEUE_PATIENCE = 0.1
+        ends = []
+        for callbacks, ckpt in (((), None), ((Warned(),), None), ((), "hpc")):
+            module = Regressor(optimizer=adam)
+            module.example_input_array = torch.zeros(4, 4)
+            options: dict[str, Any] = {"plugins": [Here(auto_requeue=ckpt is None)], "default_root_dir": tmp_path}
+            strategy = STRATEGIES[name]() if name in STRATEGIES else PipelineStrategy(network="net", num_microbatches=2)
+            made = trainer(strategy, max_steps=40, max_epochs=-1, callbacks=list(callbacks), **options)
+            made.fit(module, regression(64, shuffle=True), ckpt_path=ckpt)
+            ends.append(flat(module))
+        return ends[0], ends[1], ends[2]
+
+    for undisturbed, warned, resumed in on_ranks(job, timeout=90.0):
+        assert torch.equal(undisturbed, warned)
+        assert torch.equal(undisturbed, resumed)
+    assert (tmp_path / "requeued").read_text().splitlines() == ["requeue 7"]
+    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.ckpt"))) == 2
+
+
+@pytest.mark.parametrize("every", [6, 8], ids=["within an epoch", "at its end"])
+@pytest.mark.parametrize("strategy", [AsyncGossipStrategy, AsyncLocalStrategy])
+def test_a_rank_is_warned_while_another_waits_to_validate(
+    strategy: Any, every: int, scontrol: Path, tmp_path: Path
+) -> None:
+    """Ranks without a common step: rank 0 has come to validation when rank 1 is told to save after its third step."""
+
+    class Slow(Callback):
+        def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+            time.sleep(0.1 * trainer.global_rank)
+            if trainer.global_rank == 1 and trainer.global_step == 3:
+                os.kill(os.getpid(), signal.SIGUSR1)
+
+    def job(rank: int) -> tuple[int, int]:
+        as_slurm_starts(rank, scontrol)
+        steps = []
+        for callbacks, ckpt in (([Slow()], None), ([], "hpc")):
+            options: dict[str, Any] = {"plugins": [Here(auto_requeue=ckpt is None)], "default_root_dir": tmp_path}
+            made = trainer(
+                strategy(), max_steps=24, max_epochs=-1, callbacks=callbacks, val_check_interval=every, **options
+            )
+            made.fit(Regressor(optimizer=adam), regression(64), regression(8), ckpt_path=ckpt)
+            steps.append(made.global_step)
+        return steps[0], steps[1]
+
+    assert on_ranks(job) == [(24, 24)] * 2
+    assert (tmp_path / "requeued").read_text().splitlines() == ["requeue 7"]
+    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.ckpt"))) == 2

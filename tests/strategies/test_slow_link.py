@@ -1,0 +1,139 @@
+"""The recommended method for slow links, and the warning of too few rounds for an outer momentum."""
+
+import functools
+import math
+import warnings
+
+import pytest
+import torch
+from lightning_dopt.recipes.rates import rate_factor
+from torch import nn
+
+import lightning_dopt as dopt
+from lightning_dopt import plans
+from lightning_dopt.compress import E3M0
+from lightning_dopt.strategies import SlowLinkStrategy
+from lightning_dopt.strategies.replica.outer_momentum import few_rounds
+from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
+
+
+def simulate(plan, tensors=4, n=2, steps=40):
+    def backward(rank, parameters, step):
+        for k, parameter in enumerate(parameters.values()):
+            parameter.grad = parameter.detach() - (rank + k) * torch.linspace(1, 2, 64)
+
+    def start(rank):
+        return {f"x{k}": torch.zeros(64) for k in range(tensors)}
+
+    return dopt.Simulation(plan, n, start, backward, lambda ps: torch.optim.SGD(ps, lr=0.05)).run(steps)
+
+
+def rows(run):
+    return torch.cat([run.stacked(name) for name in run.replicas[0]], 1)
+
+
+def test_it_is_streaming_diloco_in_four_bits():
+    spelled = plans.streaming_diloco(8, 2, 3, 0.5, 0.7, 0.5, "balanced", dopt.ErrorFeedback(E3M0()))
+    ours, theirs = simulate(plans.slow_link()), simulate(spelled)
+    assert torch.equal(rows(ours), rows(theirs))
+    assert ours.bytes == theirs.bytes
+
+
+def test_fewer_tensors_than_fragments():
+    ours, whole = simulate(plans.slow_link(fragments=3), tensors=1), simulate(plans.slow_link(fragments=1), tensors=1)
+    assert torch.equal(rows(ours), rows(whole))
+    assert ours.bytes == whole.bytes
+
+
+@pytest.mark.parametrize("sync_every", [1, 2, 3, 50])
+def test_any_length_of_a_round_needs_no_other_option(sync_every):
+    run = simulate(plans.slow_link(sync_every), tensors=2, steps=600 + 20 * sync_every)
+    best = torch.cat([(0.5 + k) * torch.linspace(1, 2, 64) for k in range(2)])
+    assert torch.allclose(rows(run).mean(0), best, atol=0.2)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_site_is_one_replica():
+    x = rows(simulate(plans.slow_link(within=2), n=4, steps=200))
+    assert torch.equal(x[0], x[1])
+    assert torch.equal(x[2], x[3])
+    assert torch.allclose(x.mean(0)[:64], 1.5 * torch.linspace(1, 2, 64), atol=0.1)
+
+
+@pytest.mark.parametrize("options", [{"overlap": 8}, {"fragments": 9}, {"outer_momentum": 1}, {"within": 0}])
+def test_refusals_name_the_option(options):
+    with pytest.raises(ValueError, match=rf"^slow_link\({next(iter(options))}="):
+        plans.slow_link(**options)
+
+
+@pytest.mark.parametrize(
+    ("plan", "steps", "advice"),
+    [
+        (plans.diloco(75), 6000, "take outer momentum 0.5"),
+        (plans.diloco(100), 300, "take outer momentum 0.5 and rounds of at most 75 steps"),
+        (plans.slow_link(50), 100, "take rounds of at most 25 steps"),
+        (plans.noloco(50), 100, "take rounds of at most 25 steps"),
+        (plans.isoloco(10), 100, "take outer momentum 0.5"),
+        (
+            dopt.Plan([dopt.Sync(dopt.Every(10), outer=functools.partial(torch.optim.SGD, lr=1, momentum=0.9))]),
+            100,
+            "take outer momentum 0.5",
+        ),
+        (plans.diloco(10), 1000, None),
+        (plans.diloco(500, outer_momentum=0.5), 6000, None),
+        (plans.diloco(500), 100, None),
+        (plans.diloco(), math.inf, None),
+        (plans.diloco(), -1, None),
+        (plans.local_sgd(50), 50, None),
+    ],
+)
+def test_advice_on_outer_momentum(plan, steps, advice):
+    said = few_rounds(plan, steps)
+    assert (said and said.rpartition(": ")[2]) == advice
+
+
+@pytest.mark.trainer
+def test_in_a_trainer_next_to_ddp():
+    def one_tensor():
+        return nn.Linear(4, 1, bias=False)
+
+    def job(rank):
+        found = {}
+        for name, strategy, net in (
+            ("ddp", "ddp", {}),
+            ("slow_link", "slow_link", {}),
+            ("one tensor", SlowLinkStrategy(4), {"net": one_tensor}),
+            ("momentum", SlowLinkStrategy(outer_momentum=0.9), {}),
+        ):
+            module, data = Regressor(**net), regression(128)
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                trainer(strategy, max_steps=64, limit_val_batches=0).fit(module, data)
+            said = [str(w.message) for w in caught if "outer momentum" in str(w.message)]
+            found[name] = (flat(module), module.loss(data.dataset.tensors).item(), said)
+        return found
+
+    first, second = on_ranks(job)
+    for name in first:
+        assert torch.equal(first[name][0], second[name][0])
+        assert not second[name][2]
+        assert len(first[name][2]) == (name == "momentum")
+    assert first["slow_link"][1] < 1.1 * first["ddp"][1]
+
+
+@pytest.mark.trainer
+def test_one_rank():
+    module, data = Regressor(), regression(128)
+    before = module.loss(data.dataset.tensors).item()
+    with pytest.warns(UserWarning, match="there is one rank"):
+        trainer("slow_link", 1, max_steps=32, limit_val_batches=0).fit(module, data)
+    assert module.loss(data.dataset.tensors).item() < 0.7 * before
+
+
+@pytest.mark.parametrize(
+    ("strategy", "devices", "factor"),
+    [("slow_link", 2, 2), ("slow_link", 1, 1), ("ddp", 2, 1), ({"within": 2}, 2, 1), ({"within": 2}, 4, 2)],
+)
+def test_recipes_double_their_rate_for_several_replicas(strategy, devices, factor):
+    strategy = SlowLinkStrategy(**strategy) if isinstance(strategy, dict) else strategy
+    assert rate_factor(trainer(strategy, devices)) == factor

@@ -1,0 +1,13 @@
+"""Do once what each rank of the pretended GPU would do for itself, and skip work without effect, see ``startup.py``."""
+
+from __future__ import annotations
+
+import importlib
+
+from tests.support import startup
+from tests.support.full import FULL
+
+if not FULL:
+    startup.skip_idle_work()
+for name in ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.pipelining", *startup.LAZY[1:]):
+    importlib.import_module(name)

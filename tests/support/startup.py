@@ -1,0 +1,81 @@
+"""Save processor time that torch and Lightning spend in every step or in every forked process, without changing a result."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import sys
+import tempfile
+import warnings
+from functools import cache
+from importlib import metadata
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from lightning.fabric.utilities import registry
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
+from torch.distributed.elastic.rendezvous import dynamic_rendezvous
+from torch.optim import Optimizer
+
+from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy
+from tests.support.trainer_tools import Regressor, regression, trainer
+
+LAZY = (
+    "sklearn.datasets",
+    "torch.distributed.algorithms.ddp_comm_hooks",
+    "torch.distributed.checkpoint.state_dict",
+    "torch.utils.serialization",
+)
+"""Modules that are imported on first use."""
+
+
+def skip_idle_work() -> None:
+    """Replace functions of torch and Lightning where they have no effect. ``FULL=1`` keeps them."""
+    metadata.entry_points = registry.entry_points = cache(metadata.entry_points)  # searched by each Trainer
+    _move_metrics_if_needed()
+    _record_if_profiled()
+    if torch.cuda.device_count() == 0:  # asks the driver, and so does each step of Adam
+        torch.cuda.device_count = lambda: 0
+        Optimizer._accelerator_graph_capture_health_check = lambda self: None
+        for name in ("cuda", "xpu", "mtia"):  # torch.manual_seed notes the whole stack for each
+            getattr(torch, name).manual_seed_all = lambda seed: None
+    dynamic_rendezvous.get_method_name = lambda depth=2: ""  # torchrun reads the source of the whole stack for its log
+
+
+def _move_metrics_if_needed() -> None:
+    """Each call of ``self.log`` searches all attributes of a metric for tensors to move, which takes most of its time."""
+    move = _ResultMetric.to
+
+    def to(metric: _ResultMetric, *args: Any, **kwargs: Any) -> _ResultMetric:
+        on_cpu = metric.is_tensor and metric.value.is_cpu and metric.value.grad_fn is None
+        stays = on_cpu and args == (torch.device("cpu"),) and not kwargs
+        return metric if stays else move(metric, *args, **kwargs)
+
+    _ResultMetric.to = to
+
+
+def _record_if_profiled() -> None:
+    """Optimizers and data loaders label each step for the profiler, which takes as long as a small step of SGD."""
+    label = torch.autograd.profiler.record_function
+    enter, leave = label.__enter__, label.__exit__
+    label.__enter__ = lambda self: enter(self) if torch.autograd._profiler_enabled() else self
+    label.__exit__ = lambda self, *error: leave(self, *error) if self.record is not None else None
+
+
+def warm_up() -> None:
+    """Import and run once what forked ranks would otherwise each do for the first time."""
+    for name in LAZY:
+        with contextlib.suppress(ImportError):  # older versions of torch
+            importlib.import_module(name)
+    hook = mock.patch.object(sys, "excepthook", sys.excepthook)  # a process group puts the rank before errors
+    with hook, mock.patch.dict(os.environ), warnings.catch_warnings(), tempfile.TemporaryDirectory() as folder:
+        warnings.simplefilter("ignore")
+        for strategy in (DiLoCoStrategy(3), CompressedDDPStrategy()):
+            saved = ModelCheckpoint(folder)
+            trainer(strategy, 1, max_epochs=2, callbacks=[saved]).fit(Regressor(), regression(), regression())
+            torch.load(saved.best_model_path, weights_only=True)
+        dist.destroy_process_group()
