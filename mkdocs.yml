@@ -25,6 +25,67 @@ theme:
 extra_css: [site.css]
 plugins:
   - search
+  - redirects:
+      redirect_maps:
+        api.md: reference/api.md
+        api_components.md: reference/api_components.md
+        api_methods.md: reference/api_methods.md
+        apply.md: components/apply.md
+        asynchronous.md: methods/asynchronous.md
+        bare_torch.md: components/bare_torch.md
+        bilevel.md: methods/bilevel.md
+        checkpoints.md: guides/checkpoints.md
+        choosing.md: guides/choose.md
+        codec.md: components/codec.md
+        combine.md: components/combine.md
+        coming_from.md: reference/coming_from.md
+        command_line.md: reference/command_line.md
+        compressor_speed.md: measurements/compressor_speed.md
+        cookbook.md: components/index.md
+        corrections.md: methods/gossip.md
+        custom_components.md: components/custom.md
+        elastic.md: guides/failures.md
+        emulated_links.md: guides/two_machines.md
+        end_to_end.md: measurements/compression.md
+        examples.md: reference/recipes.md
+        export.md: guides/checkpoints.md
+        failures.md: guides/failures.md
+        federated.md: methods/federated.md
+        finetune_llm.md: guides/finetune_llm.md
+        finetune_vision.md: guides/finetune_vision.md
+        forward_only.md: methods/forward_only.md
+        gpu.md: guides/gpus.md
+        lightning.md: guides/add_to_project.md
+        local_learning.md: methods/local_learning.md
+        local_updates.md: methods/local_updates.md
+        logging.md: guides/compare.md
+        lowrank.md: methods/lowrank.md
+        merging.md: methods/local_updates.md
+        metrics.md: reference/metrics.md
+        minmax.md: methods/minmax.md
+        multinode.md: guides/two_machines.md
+        non_iid.md: guides/compare.md
+        notebooks.md: guides/add_to_project.md
+        outer.md: components/outer.md
+        pipeline.md: methods/pipeline.md
+        privacy.md: guides/privacy.md
+        private_training.md: guides/privacy.md
+        refusals.md: reference/refusals.md
+        report.md: guides/compare.md
+        row_stochastic.md: methods/gossip.md
+        sharded.md: methods/sharded.md
+        signal.md: components/signal.md
+        slow_links.md: measurements/slow_links.md
+        topologies.md: reference/topologies.md
+        topology.md: components/topology.md
+        troubleshooting.md: guides/troubleshooting.md
+        trust.md: guides/two_machines.md
+        tune.md: guides/planner.md
+        two_sites.md: guides/two_machines.md
+        upgrading.md: guides/upgrading.md
+        what.md: components/what.md
+        when.md: components/when.md
+        works_as_with_ddp.md: reference/works_as_with_ddp.md
   - mkdocs-jupyter: {include_source: true}
   - mkdocstrings:
       handlers:
@@ -58,75 +119,71 @@ exclude_docs: |
 validation:
   anchors: warn
 nav:
-  - Get started:
-      - Overview: index.md
-      - Fine-tune a language model: finetune_llm.md
-      - Fine-tune on pictures: finetune_vision.md
-      - Examples: examples.md
-      - Which method?: choosing.md
-      - Which method for my link?: tune.md
-      - From DDP, torchft, BlueFog, ...: coming_from.md
+  - Overview: index.md
   - Guides:
-      - With Lightning: lightning.md
-      - Slow links and two sites: slow_links.md
-      - Emulated links: emulated_links.md
-      - Two sites: two_sites.md
-      - Comparing algorithms on non-IID data: non_iid.md
-      - Many processes, many nodes: multinode.md
+      - Add it to your project: guides/add_to_project.md
+      - Fine-tune a language model: guides/finetune_llm.md
+      - Fine-tune on pictures: guides/finetune_vision.md
+      - Choose a method: guides/choose.md
+      - Let the planner choose: guides/planner.md
+      - Two machines and two sites: guides/two_machines.md
+      - Sites that share a bucket: guides/shared_bucket.md
+      - Checkpoints, resume and export: guides/checkpoints.md
+      - Failures: guides/failures.md
+      - GPUs and memory: guides/gpus.md
+      - Privacy: guides/privacy.md
+      - Log and compare runs: guides/compare.md
+      - Troubleshooting: guides/troubleshooting.md
+      - Upgrading: guides/upgrading.md
       - Notebooks:
-          - In notebooks: notebooks.md
           - DiLoCo in five minutes: notebooks/diloco.ipynb
           - Gossip on non-IID data: notebooks/gossip.ipynb
-      - What messages reveal: privacy.md
-      - Logging and plots: logging.md
-      - Comparing runs on a page: report.md
-      - Checkpoints: checkpoints.md
-      - Export a model: export.md
-      - Lost and slow ranks: failures.md
-      - Ranks that leave and join: elastic.md
-      - Troubleshooting: troubleshooting.md
-      - Upgrading: upgrading.md
-      - Without Lightning: bare_torch.md
-      - On GPUs: gpu.md
   - Methods:
-      - All methods: methods.md
-      - The DiLoCo family: local_updates.md
-      - Corrections of gossip: corrections.md
-      - Asynchronous gossip: asynchronous.md
-      - Federated learning: federated.md
-      - Private training: private_training.md
-      - Merging models: merging.md
-      - Ranks of unequal weight: row_stochastic.md
-      - Min-max problems: minmax.md
-      - Bilevel optimization: bilevel.md
-      - Low-rank models: lowrank.md
-      - Forward passes only: forward_only.md
-      - Sharded models: sharded.md
-      - Pipelines: pipeline.md
-      - Blocks that learn on their own: local_learning.md
-  - Build your own:
-      - Cookbook: cookbook.md
-      - When: when.md
-      - What: what.md
-      - Signal: signal.md
-      - Codec: codec.md
-      - Topology: topology.md
-      - Combine: combine.md
-      - Outer optimizer: outer.md
-      - Apply: apply.md
-      - Refused combinations: refusals.md
-      - Custom components: custom_components.md
-  - Reference:
-      - Strategies, plans, data: api.md
-      - Methods: api_methods.md
-      - Components: api_components.md
-      - Command line: command_line.md
-      - Metrics: metrics.md
-      - All topologies: topologies.md
-  - Background:
+      - methods/index.md
+      - Local updates: methods/local_updates.md
+      - Compressed gradients: methods/compression.md
+      - Gossip: methods/gossip.md
+      - Asynchronous training: methods/asynchronous.md
+      - Federated learning: methods/federated.md
+      - Forward passes only: methods/forward_only.md
+      - Sharded training: methods/sharded.md
+      - Pipelines: methods/pipeline.md
+      - Local learning: methods/local_learning.md
+      - Low-rank models: methods/lowrank.md
+      - Min-max problems: methods/minmax.md
+      - Bilevel optimization: methods/bilevel.md
+  - Components:
+      - components/index.md
+      - When: components/when.md
+      - What: components/what.md
+      - Signal: components/signal.md
+      - Codec: components/codec.md
+      - Topology: components/topology.md
+      - Combine: components/combine.md
+      - Outer optimizer: components/outer.md
+      - Apply: components/apply.md
+      - Custom components: components/custom.md
+      - Without Lightning: components/bare_torch.md
       - Architecture: architecture.md
-      - Tested against DDP: works_as_with_ddp.md
-      - Does it do what its paper promises?: claims.md
-      - What compression gains: end_to_end.md
-      - Speed of compressors: compressor_speed.md
-      - Trust and ports: trust.md
+  - Reference:
+      - Strategies, plans, data: reference/api.md
+      - Methods: reference/api_methods.md
+      - Components: reference/api_components.md
+      - Command line: reference/command_line.md
+      - Recipes: reference/recipes.md
+      - Files and limits: reference/files.md
+      - Metrics: reference/metrics.md
+      - Topologies: reference/topologies.md
+      - Refused combinations: reference/refusals.md
+      - Tested against DDP: reference/works_as_with_ddp.md
+      - Coming from other libraries: reference/coming_from.md
+  - Measurements:
+      - Slow links: measurements/slow_links.md
+      - Compressed gradients: measurements/compression.md
+      - Speed of compressors: measurements/compressor_speed.md
+      - Memory and checkpoints: measurements/memory.md
+      - Planner: measurements/planner.md
+      - Shared bucket: measurements/shared_bucket.md
+      - Privacy: measurements/privacy.md
+      - GPUs: measurements/gpu.md
+      - Claims of the papers: claims.md

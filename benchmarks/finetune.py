@@ -76,7 +76,7 @@ def main() -> None:
     results = table(whole_runs.read(args.json))
     print(results)
     if args.json == RESULTS:
-        whole_runs.replace_table(ROOT / "docs" / "slow_links.md", "benchmarks.finetune", results)
+        whole_runs.replace_table(ROOT / "docs" / "measurements" / "slow_links.md", "benchmarks.finetune", results)
 
 
 if __name__ == "__main__":

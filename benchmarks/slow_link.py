@@ -85,7 +85,9 @@ def main() -> None:
     print(table(results))
     picture(results).savefig(args.json.with_suffix(".png"), dpi=130)
     if args.json == RESULTS:
-        whole_runs.replace_table(ROOT / "docs" / "slow_links.md", "benchmarks.slow_link", table(results))
+        whole_runs.replace_table(
+            ROOT / "docs" / "measurements" / "slow_links.md", "benchmarks.slow_link", table(results)
+        )
 
 
 if __name__ == "__main__":

@@ -64,5 +64,5 @@ def filled(markdown: str) -> str:
     from lightning_dopt.topology import by_name, gallery, names
 
     drawn = [name for name in names() if gallery.exists(by_name(name), gallery.PICTURED)]
-    shown = "\n\n".join(f"**{name}**\n\n![{name}]({FOLDER}/{name}.svg)" for name in drawn)
+    shown = "\n\n".join(f"**{name}**\n\n![{name}](../{FOLDER}/{name}.svg)" for name in drawn)
     return markdown.replace(TABLE, gallery.table()).replace(PICTURES, shown)

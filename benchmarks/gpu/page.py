@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).parents[2] / "docs" / "gpu.md"
+PAGE = Path(__file__).parents[2] / "docs" / "measurements" / "gpu.md"
 MEASURED = "## Measured on a GPU\n"
 """The last section of the page, which ``make gpu`` writes; the rest is kept."""
 NOTHING = "\n**Nothing has run on a real GPU, or over real NCCL, yet.**\n"
@@ -15,7 +15,7 @@ def page(found: dict[str, Any] | None) -> str:
     """The page as Markdown.
 
     Args:
-        found: The contents of ``docs/gpu.json``; ``None`` if there is no such file.
+        found: The contents of ``docs/measurements/gpu.json``; ``None`` if there is no such file.
     """
     head = PAGE.read_text().partition(MEASURED)[0] + MEASURED
     if found is None:

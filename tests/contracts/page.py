@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.contracts.rows import ROWS
 
-PAGE = Path(__file__).parents[2] / "docs" / "works_as_with_ddp.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "works_as_with_ddp.md"
 
 HEAD = """# Tested against DDP
 

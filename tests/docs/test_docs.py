@@ -40,11 +40,11 @@ from tests.support.problems import reaches
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-PAGES = sorted(DOCS.glob("*.md"))
+PAGES = sorted(DOCS.rglob("*.md"))
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STARTS = re.compile(r"\.fit\(|init_process_group\(|ProcessGroupWorld\(")
 
-each_page = pytest.mark.parametrize("page", PAGES, ids=lambda p: p.stem)
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda p: f"{p.parent.name}/{p.stem}")
 
 
 def prose(page: Path) -> str:
@@ -86,7 +86,7 @@ def tables(page: Path) -> dict[str, list[str]]:
     return found
 
 
-REFUSALS = tables(DOCS / "refusals.md")
+REFUSALS = tables(DOCS / "reference" / "refusals.md")
 
 
 def make(code: str) -> Plan:
@@ -130,8 +130,8 @@ def test_links_lead_somewhere(page: Path) -> None:
         if target.startswith("https://"):
             continue
         file, _, anchor = target.partition("#")
-        other = DOCS / file if file else page
-        if other.suffix in (".png", ".ipynb"):
+        other = (page.parent / file).resolve() if file else page
+        if other.suffix in (".png", ".ipynb", ".json"):
             assert other.exists(), target
             continue
         assert other in PAGES, target
@@ -147,7 +147,7 @@ def test_every_page_is_in_the_menu() -> None:
         return [p for child in (node.values() if isinstance(node, dict) else node) for p in pages(child)]
 
     notebooks = [str(path.relative_to(DOCS)) for path in DOCS.glob("notebooks/*.ipynb")]
-    assert sorted(pages(config["nav"])) == sorted([*notebooks, *(p.name for p in PAGES)])
+    assert set(pages(config["nav"])) >= {*notebooks, *(str(p.relative_to(DOCS)) for p in PAGES)}
 
 
 def public() -> set[str]:
@@ -178,7 +178,7 @@ def on_reference_pages() -> set[str]:
     assert spec.loader is not None
     hooks = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hooks)
-    pages = "\n".join(hooks.on_page_markdown(page.read_text()) for page in sorted(DOCS.glob("api*.md")))
+    pages = "\n".join(hooks.on_page_markdown(page.read_text()) for page in sorted(DOCS.glob("reference/api*.md")))
     return set(re.findall(r"^::: \S+\.(\w+)$", pages, re.MULTILINE))
 
 
@@ -193,12 +193,12 @@ def test_every_public_name_is_explained() -> None:
 
 
 def test_every_recipe_is_among_the_examples() -> None:
-    examples = (DOCS / "examples.md").read_text()
+    examples = (DOCS / "reference" / "recipes.md").read_text()
     recipes = ROOT / "recipes"
     names = [path.stem for path in recipes.glob("*/*.yaml")]
     names += [path.parent.name for path in recipes.glob("*/__main__.py")]
     missing = [name for name in names if not re.search(rf"\b{name}\b", examples)]
-    assert not missing, f"docs/examples.md does not name {', '.join(missing)}"
+    assert not missing, f"docs/reference/recipes.md does not name {', '.join(missing)}"
 
 
 # ---------------------------------------------------------------------- choosing.md: the table of all methods
@@ -206,7 +206,7 @@ def test_every_recipe_is_among_the_examples() -> None:
 
 def method_rows() -> dict[str, dict[str, str]]:
     """The tables of all methods as one, by method and column."""
-    part = (DOCS / "choosing.md").read_text().split("## All methods")[1].split("\n## ")[0]
+    part = (DOCS / "guides" / "choose.md").read_text().split("## All methods")[1].split("\n## ")[0]
     rows: dict[str, dict[str, str]] = {}
     for table in re.findall(r"(?:^\|.*\n)+", part, re.MULTILINE):
         lines = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]

@@ -37,12 +37,12 @@ def test_the_table_has_a_row_per_name_and_a_cell_per_size() -> None:
 
 def test_the_page_is_filled() -> None:
     module = hooks()
-    page = (DOCS / "topologies.md").read_text()
+    page = (DOCS / "reference" / "topologies.md").read_text()
     assert page.count(module.TABLE) == page.count(module.PICTURES) == 1
     found = module.on_page_markdown(page)
     assert module.TABLE not in found
     assert module.PICTURES not in found
-    shown = re.findall(r"!\[(\w+)\]\(pictures/(\w+)\.svg\)", found)
+    shown = re.findall(r"!\[(\w+)\]\(\.\./pictures/(\w+)\.svg\)", found)
     assert [a for a, _ in shown] == [b for _, b in shown] == names()
     assert "python no-run" not in module.on_page_markdown("```python no-run\npass\n```\n")
 

@@ -1,0 +1,105 @@
+"""``python -m benchmarks.tables [PAGE ...]``: fill the tables of the docs from stored results. Nothing is measured.
+
+A page asks for a table with the comments ``<!-- table: NAME -->`` and ``<!-- end -->``. ``NAME`` is one of:
+
+* ``file``: ``docs/results/file.json`` holds the fields of a :class:`Table`.
+* ``file/key``: that file holds them under ``key``.
+* ``module:function``: the function computes a :class:`Table` from a benchmark's own file of results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any
+
+DOCS = Path(__file__).resolve().parent.parent / "docs"
+RESULTS = DOCS / "results"
+MARKED = re.compile(r"(<!-- table: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+
+@dataclass(frozen=True)
+class Table:
+    """Measured figures and their origin.
+
+    Args:
+        columns: The head of the table.
+        rows: One cell for each column; ``None`` is an empty cell.
+        command: The command that measures the figures again.
+        hardware: The machine, and its load if the table holds times.
+        spread: The number of runs or seeds, and how much they differ.
+    """
+
+    columns: Sequence[str]
+    rows: Sequence[Sequence[object]]
+    command: str
+    hardware: str
+    spread: str
+
+    def __post_init__(self) -> None:
+        for field in fields(self):
+            if not getattr(self, field.name):
+                raise ValueError(f"a table of measurements needs {field.name}")
+        for row in self.rows:
+            if len(row) != len(self.columns):
+                raise ValueError(f"the row {row} has {len(row)} cells for {len(self.columns)} columns")
+
+    def markdown(self) -> str:
+        """Return the table, with its origin below it."""
+        head, *rows = (_line(row) for row in (self.columns, *self.rows))
+        origin = f"Command: `{self.command}`. Hardware: {self.hardware.rstrip('.')}. Spread: {self.spread.rstrip('.')}."
+        return "\n".join([head, "|---" * len(self.columns) + "|", *rows, "", f"<small>{origin}</small>"])
+
+
+def _line(cells: Sequence[object]) -> str:
+    return "| " + " | ".join("" if cell is None else str(cell) for cell in cells) + " |"
+
+
+def stored(name: str) -> dict[str, Any]:
+    """Return the contents of ``docs/results/NAME.json``."""
+    return json.loads((RESULTS / f"{name}.json").read_text())
+
+
+def table(name: str) -> Table:
+    """Return the table that a page's comment names."""
+    if ":" in name:
+        module, function = name.split(":")
+        return getattr(importlib.import_module(module), function)()
+    file, _, key = name.partition("/")
+    found = stored(file)[key] if key else stored(file)
+    return Table(**{field.name: found.get(field.name) for field in fields(Table)})
+
+
+def filled(text: str) -> str:
+    """Return a page with all its tables drawn again."""
+    return MARKED.sub(lambda found: f"{found[1]}\n{table(found[2]).markdown()}\n\n{found[3]}", text)
+
+
+def pages() -> list[Path]:
+    """Return all pages that may hold tables."""
+    return [DOCS.parent / "README.md", *sorted(DOCS.rglob("*.md"))]
+
+
+def write(paths: Sequence[Path] = ()) -> None:
+    """Fill the tables of some pages, or of all."""
+    for path in paths or pages():
+        old = path.read_text()
+        new = filled(old)
+        if new != old:
+            path.write_text(new)
+            print(f"wrote {path}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("pages", nargs="*", type=Path, help="default: all")
+    write(parser.parse_args().pages)
+
+
+if __name__ == "__main__":
+    main()
