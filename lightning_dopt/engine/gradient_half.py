@@ -1,9 +1,32 @@
-"""The half of a step before the optimizer: gradients are corrected, sent, and replaced by what comes back."""
+"""The half of a step before the optimizer: gradients are corrected, sent, and replaced by what comes back.
+
+Besides gradients, ranks exchange **flags**, one byte each, in one small all-reduce: for every rank whether its gradients are not
+finite, whether its set of parameters with a gradient has changed, and whether it asks the others to agree on something (to stop,
+for one); for every parameter whether any rank has a gradient. All ranks read the same flags, so all give up the same steps and
+leave the same parameters without a gradient. The :class:`Mode` of a step says when the flags travel::
+
+    FLAGS_FIRST   backward, scan            ─▶ flags ─▶ buckets ─▶ apply
+    FLAGS_BEHIND  backward, scan            ─▶ buckets, flags   ─▶ apply
+    STREAMED      backward ∥ scan, buckets  ─▶ flags            ─▶ apply
+    QUIET         backward ∥ scan, buckets  ─▶ flags, only after an alarm ─▶ apply
+
+The scan replaces gradients that are not finite by zeros, so that they reach no memory and no other rank. Once the flags show
+that a rank had such gradients, the step is refused instead of applied.
+
+A step is ``STREAMED`` or ``QUIET`` if it was watched. Flags without news make the next watched step ``QUIET``, where buckets are
+summed in place on the host. It stays so until a rank has news and raises the :class:`~lightning_dopt.engine.alarm.Alarm`. Then all
+ranks exchange flags in that step, and in ``STREAMED`` steps until the flags are without news again. Every change of mode follows
+from what all ranks have received, so they issue the same collectives in the same order.
+
+With loss scaling an all-reduce of its own replaces the scan, and comes before all else: the scaler skips the step.
+"""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 
 import torch
@@ -20,8 +43,33 @@ from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan
 from lightning_dopt.topology import Sites
 
-_BAD, _NEW, _ASKS = 1, 2, 4
-"""What a rank can say in its flag: its gradients are not finite, other parameters have one than before, or it asks to agree."""
+_NONFINITE, _CHANGED, _ASKS = 1, 2, 4
+"""The bits of a rank's flag."""
+
+
+class Mode(Enum):
+    """The order of buckets and flags in a step; the same on all ranks."""
+
+    FLAGS_FIRST = auto()
+    """Nothing is sent until the gradients of all ranks are known to be finite. Costs the step another latency."""
+    FLAGS_BEHIND = auto()
+    """Buckets are sent after backward, and the flags right behind them."""
+    STREAMED = auto()
+    """Buckets are sent during backward, and the flags behind the last one."""
+    QUIET = auto()
+    """Buckets are sent during backward; the last flags stay valid unless a rank raises the alarm."""
+
+
+@dataclass
+class _Agreed:
+    """The outcome of the last exchange of flags for one optimizer's parameters."""
+
+    watched_mode: Mode = Mode.STREAMED
+    """The mode of the next step, if it is watched."""
+    present: list[bool] | None = None
+    """Which parameters had a gradient on this rank."""
+    used: list[bool] | None = None
+    """Which had one on some rank, see :meth:`GradientHalf.used`."""
 
 
 class GradientHalf:
@@ -55,8 +103,10 @@ class GradientHalf:
         """The ranks that have the same gradients after a sync: they agree on which parameters have one, and whether to skip."""
         self._filled = any(correction.needs_gradients for correction in plan.corrections)
         self.on_nonfinite = plan.nonfinite(world.size)
-        self._asks_first = self.on_nonfinite == "skip" or not self.corrections
-        """Whether nothing is sent until the gradients of all ranks are known to be finite: costs every step another latency."""
+        self.guarded = self.on_nonfinite != "ignore"
+        """Whether gradients are checked."""
+        checks_first = self.guarded and (self.on_nonfinite == "skip" or not self.corrections)
+        self._unwatched_mode = Mode.FLAGS_FIRST if checks_first else Mode.FLAGS_BEHIND
         self.runners, self.between = runners, between
         self.late = LateGradients(parameters, world)
         self.skipped = 0
@@ -64,23 +114,13 @@ class GradientHalf:
         self.step = 0
         self.carries = self._carries()
         """Whether all ranks learn in every step if one of them :attr:`asks`; on an accelerator they learn it a step later."""
-        self._said: Callable[[], list[int]] = list
-        """Returns what ranks said in the step before, which an accelerator has copied to the host meanwhile."""
+        self._earlier_flags: Callable[[], list[int]] = list
+        """Returns the ranks' flags of the step before, which an accelerator has copied to the host meanwhile."""
         self.asks = False
         """Whether this rank asks all others to agree on something after this step."""
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
-        self._quiet = [False] * len(groups)
-        """For each group, whether ranks exchange flags only if one of them has something to say; the same on all ranks."""
-        self._present: list[list[bool] | None] = [None] * len(groups)
-        """Which parameters had a gradient here when flags were last exchanged."""
-        self._used: list[list[bool] | None] = [None] * len(groups)
-        """Which had one on some rank, see :meth:`used`."""
-
-    @property
-    def guarded(self) -> bool:
-        """Whether gradients are checked."""
-        return self.on_nonfinite != "ignore"
+        self._agreed = [_Agreed() for _ in groups]
 
     @property
     def idle(self) -> bool:
@@ -105,13 +145,14 @@ class GradientHalf:
         if self.corrections or self.world.clock is not None or self.world.leave_out is not None:
             return
         self.world.step = step
+        quiet = self._agreed[group].watched_mode is Mode.QUIET
         for gradient in self.runners[group]:
-            gradient.watch(partial(self._speaks, group) if self._quiet[group] else None)
+            gradient.watch(partial(self._has_news, group) if quiet else None)
 
-    def _speaks(self, group: int) -> bool:
-        """Whether this rank has something to say to the others."""
+    def _has_news(self, group: int) -> bool:
+        """Whether this rank's flags differ from those of the last exchange."""
         (gradient,) = self.runners[group]
-        return self.asks or bool(gradient.nonfinite) or gradient.present != self._present[group]
+        return self.asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
 
     def close(self) -> None:
         """Take all hooks off the parameters."""
@@ -131,58 +172,101 @@ class GradientHalf:
         names, gradients = self.groups[group], self.runners[group]
         if not (gradients or self.corrections or self.guarded):
             return
-        early = any(gradient.watching for gradient in gradients)
         if self.world.leave_out is not None and gradients:
             yield from self.late.begin_round(names, gradients[0].runner.label)
         for correction in self.corrections:
             correction.restore(names)
         if self.corrections or scale is not None:
             self._densify(names)
-        told: Tensor | None = None
-        noted: Tensor | None = None
-        """Whether a gradient of this rank was not finite; it has been sent as zeros."""
-        first = scale is None and self.guarded and not early and self._asks_first
         if scale is not None:
             if not (yield from self._finite(group)):
                 return
             self._scale(names, 1.0 / scale)
-        elif self.guarded and not early:
-            own = [self.parameters[name].grad for name in names]
-            noted = nonfinite.any_nonfinite(own)
-            if first:
-                told = yield from _answer(self._tell(group, noted))
-                if told is not None and self.refused(group, self._hear(group, told)):
-                    return
-            if not noted.is_cpu or noted:
-                nonfinite.silence(own, noted)
-        for correction in self.corrections:
-            correction.on_backward(names)
-        for correction in self.corrections:
-            correction.on_gradient(names)
-        for gradient in gradients:
-            gradient.send_rest()
-        if self.guarded and early:
-            noted = _any_noted(gradients)
-        quiet = early and self._quiet[group]
-        telling = None if first or quiet else self._tell(group, noted)
-        for gradient in gradients:
-            yield from gradient.land()
-        if quiet and gradients[0].interrupted:
-            telling = self._tell(group, noted)
-            yield from gradients[0].complete()
-        if telling is not None:
-            told = yield from _answer(telling)
-            flags = self._hear(group, told) if told is not None else None
-            if flags is not None and noted is not None and not first and self.refused(group, flags):
-                return
-        used = self._used[group] if quiet and told is None else self.used(gradients, told)
-        self._used[group] = used
+        if not (yield from self._exchange(group, scaled=scale is not None)):
+            return
+        used = self._agreed[group].used
         for gradient in gradients:
             count = len(gradient.present)
             yield from gradient.apply(None if used is None else used[:count])
             used = None if used is None else used[count:]
         if scale is not None:
             self._scale(names, scale)
+
+    def _exchange(self, group: int, scaled: bool) -> Comm[bool]:
+        """Choose the coroutine of this step's :class:`Mode`. Each waits for all buckets, and returns whether to apply them."""
+        gradients = self.runners[group]
+        if gradients and gradients[0].watching:  # all of a group are watched, or none
+            return self._quiet(group) if self._agreed[group].watched_mode is Mode.QUIET else self._streamed(group)
+        if self._unwatched_mode is Mode.FLAGS_FIRST and not scaled:
+            return self._flags_first(group)
+        return self._flags_behind(group, scans=self.guarded and not scaled)
+
+    def _flags_first(self, group: int) -> Comm[bool]:
+        own = [self.parameters[name].grad for name in self.groups[group]]
+        bad = nonfinite.any_nonfinite(own)
+        flags = yield from _wait(self._send_flags(group, bad))
+        if not self._accept(group, flags, checked=True):
+            return False
+        _silence(own, bad)  # an accelerator's flags have not been read yet
+        self._send_buckets(group)
+        for gradient in self.runners[group]:
+            yield from gradient.land()
+        self._agreed[group].used = self.used(self.runners[group], flags)
+        return True
+
+    def _flags_behind(self, group: int, scans: bool) -> Comm[bool]:
+        bad = None
+        if scans:
+            own = [self.parameters[name].grad for name in self.groups[group]]
+            bad = nonfinite.any_nonfinite(own)
+            _silence(own, bad)
+        self._send_buckets(group)
+        return self._finish(group, bad)
+
+    def _streamed(self, group: int) -> Comm[bool]:
+        self._send_buckets(group)
+        return self._finish(group, _any_nonfinite_bucket(self.runners[group]) if self.guarded else None)
+
+    def _quiet(self, group: int) -> Comm[bool]:
+        (gradient,) = self.runners[group]
+        gradient.send_rest()
+        yield from gradient.land()
+        if not gradient.alarm.raised:
+            return True
+        pending = self._send_flags(group, gradient.nonfinite if self.guarded else None)
+        yield from gradient.alarm.restore(gradient.runner.lanes[0].channel.world, gradient.runner.label)
+        return self._conclude(group, (yield from _wait(pending)), checked=self.guarded)
+
+    def _send_buckets(self, group: int) -> None:
+        """Correct the gradients, and send the buckets that have not left during backward."""
+        names = self.groups[group]
+        for correction in self.corrections:
+            correction.on_backward(names)
+        for correction in self.corrections:
+            correction.on_gradient(names)
+        for gradient in self.runners[group]:
+            gradient.send_rest()
+
+    def _finish(self, group: int, bad: Tensor | None) -> Comm[bool]:
+        """Send the flags behind the buckets, and wait for both."""
+        pending = self._send_flags(group, bad)
+        for gradient in self.runners[group]:
+            yield from gradient.land()
+        return self._conclude(group, (yield from _wait(pending)), checked=bad is not None)
+
+    def _conclude(self, group: int, flags: Tensor | None, checked: bool) -> bool:
+        """Act on flags that came with the buckets; return whether to apply them."""
+        if not self._accept(group, flags, checked):
+            return False
+        self._agreed[group].used = self.used(self.runners[group], flags)
+        return True
+
+    def _accept(self, group: int, flags: Tensor | None, checked: bool) -> bool:
+        """Read the flags, if there are any; return whether the step continues."""
+        if flags is None:
+            return True
+        bad = self._read_flags(group, flags)
+        return not (checked and self.refused(group, bad))
 
     def _carries(self) -> bool:
         world, groups = self.world, range(len(self.groups))
@@ -194,8 +278,8 @@ class GradientHalf:
         topologies = [gradient.runner.sync.topology for gradient in self.runners[group]]
         return not self._filled and all(t.one_result or t.is_mean(self.among.size) for t in topologies)
 
-    def _tell(self, group: int, bad: Tensor | None) -> Pending | Tensor | None:
-        """Begin to tell all ranks whether the gradients of this one are finite, and which parameters have one here.
+    def _send_flags(self, group: int, bad: Tensor | None) -> Pending | Tensor | None:
+        """Start the exchange of flags: whether this rank's gradients are finite, and which parameters have one here.
 
         A gradient of zero is not the same as none: an optimizer with weight decay or momentum moves the one and not the other. So
         no rank may decide by what it sees of the mean.
@@ -205,36 +289,38 @@ class GradientHalf:
             bad: Whether they are not finite; ``None`` if gradients are not checked.
 
         Returns:
-            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if there is nothing to tell.
+            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if there is nothing to send.
         """
         gradients, size = self.runners[group], self.world.size
         present = [there for gradient in gradients for there in gradient.present] if self._shares(group) else []
         if bad is None and not present:
             return None
-        said = [0] * size
+        of_ranks = [0] * size
         if self.carries:
-            said[self.world.rank] = _NEW * (present != self._present[group]) + _ASKS * self.asks
-            self._present[group] = present
-        flags = upload([*said, *present], torch.uint8, self.device)
+            agreed = self._agreed[group]
+            of_ranks[self.world.rank] = _CHANGED * (present != agreed.present) + _ASKS * self.asks
+            agreed.present = present
+        flags = upload([*of_ranks, *present], torch.uint8, self.device)
         if bad is not None and bad is not nonfinite.FINITE:
             flags[self.world.rank] += bad.to(self.device)
         if size == 1 or not gradients:  # without gradient syncs it is this rank's own affair
             return flags
         return self.among.all_reduce_max(flags, gradients[0].runner.label)
 
-    def _hear(self, group: int, told: Tensor) -> Tensor:
-        """Note what ranks say, and return for each whether its gradients are not finite."""
-        flags = told[: self.world.size]
+    def _read_flags(self, group: int, received: Tensor) -> Tensor:
+        """Note the news of all ranks, and return for each whether its gradients are not finite."""
+        flags = received[: self.world.size]
         if not self.carries:
             return flags
         if flags.is_cpu:
-            said = flags.tolist()
-            self._quiet[group] = not any(said) and len(self.runners[group]) == 1 and self.runners[group][0].in_place
+            news, gradients = flags.tolist(), self.runners[group]
+            quiet = not any(news) and len(gradients) == 1 and gradients[0].in_place
+            self._agreed[group].watched_mode = Mode.QUIET if quiet else Mode.STREAMED
         else:
-            said = self._said()
-            self._said = _later.copying(flags)
-        self.asked = self.asked or any(flag >= _ASKS for flag in said)
-        return flags & _BAD
+            news = self._earlier_flags()
+            self._earlier_flags = _later.copying(flags)
+        self.asked = self.asked or any(flag >= _ASKS for flag in news)
+        return flags & _NONFINITE
 
     def used(self, gradients: Sequence[GradientRunner], told: Tensor | None) -> list[bool] | None:
         """Which parameters have a gradient on some rank; ``None``: all, or all that this rank need know of.
@@ -319,12 +405,17 @@ def _among(plan: Plan, world: World) -> World:
     return world.part(Sites(topology.site_size).members(world.size), fast=True)
 
 
-def _answer(told: Pending | Tensor | None) -> Comm[Tensor | None]:
-    """Wait for the flags of all ranks, if any were asked for."""
-    return (yield told) if isinstance(told, Pending) else told
+def _wait(flags: Pending | Tensor | None) -> Comm[Tensor | None]:
+    """Wait for the flags of all ranks, if any were sent."""
+    return (yield flags) if isinstance(flags, Pending) else flags
 
 
-def _any_noted(gradients: Sequence[GradientRunner]) -> Tensor:
+def _silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
+    if not bad.is_cpu or bad:
+        nonfinite.silence(gradients, bad)
+
+
+def _any_nonfinite_bucket(gradients: Sequence[GradientRunner]) -> Tensor:
     if len(gradients) == 1:
         return gradients[0].nonfinite
     device = gradients[0].nonfinite.device

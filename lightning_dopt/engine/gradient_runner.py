@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 
@@ -12,6 +11,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress._precision import full_precision
+from lightning_dopt.engine.alarm import Alarm
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.slots import Field, FlatGradients
@@ -51,8 +51,9 @@ class GradientRunner:
         self._handles: list[RemovableHandle] = []
         self._missing: list[set[str]] | None = None
         self._sent = 0
-        self._speaks: Callable[[], bool] | None = None
-        self._first = torch.zeros(1)
+        self._has_news: Callable[[], bool] | None = None
+        self.alarm = Alarm()
+        """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
 
     @property
     def in_place(self) -> bool:
@@ -77,16 +78,16 @@ class GradientRunner:
         """Whether buckets are sent by themselves, before those of other ranks are known to be finite."""
         return self._missing is not None
 
-    def watch(self, speaks: Callable[[], bool] | None = None) -> None:
+    def watch(self, has_news: Callable[[], bool] | None = None) -> None:
         """Before the last backward of a step: from now on, send each bucket as soon as it is complete.
 
         A single bucket is complete when backward ends. It needs no hooks on the parameters, which cost 2 us each.
 
         Args:
-            speaks: Whether this rank has something to say to all others, asked before the last bucket is sent. Then the bucket
-                begins with NaN on all ranks, see :attr:`interrupted`. ``None``: it is said in another way.
+            has_news: Whether this rank raises the :attr:`alarm` in this step, asked before the last bucket is sent. ``None``: the
+                step has no alarm.
         """
-        self._speaks = speaks
+        self._has_news = has_news
         if not self._handles and len(self.copies) > 1:
             for k, copy in enumerate(self.copies):
                 for field in copy.lane.fields:
@@ -125,11 +126,8 @@ class GradientRunner:
                 self.nonfinite = bad if self.nonfinite is FINITE else bad | self.nonfinite.to(live.device)
                 if self.undo:
                     self.runner.lanes[k].channel.keep()
-            if self._speaks is not None and self._sent == len(self.order):
-                first = live[:1]
-                self._first = first.clone()
-                if self._speaks():
-                    first.fill_(math.nan)
+            if self._has_news is not None and self._sent == len(self.order):
+                self.alarm.write(live, self._has_news())
             self.runner.lanes[k].send(self.step, self.runner.rounds)
 
     def send_rest(self) -> None:
@@ -139,21 +137,11 @@ class GradientRunner:
         while self._sent < len(self.order):
             self._send_next()
         self._missing = None
+        self._has_news = None  # a step that is not watched does not look for the alarm
 
     def land(self) -> Comm[None]:
         """Wait for all buckets."""
         yield from self.runner.land()
-
-    @property
-    def interrupted(self) -> bool:
-        """Whether a rank has something to say; the same on all ranks. Call :meth:`land` before."""
-        return math.isnan(self.copies[self.order[-1]].lane.live[0])
-
-    def complete(self) -> Comm[None]:
-        """Put the mean of the first number where :attr:`interrupted` has found NaN."""
-        world = self.runner.lanes[0].channel.world
-        total = yield world.all_reduce(self._first, self.runner.label, overhead=True)
-        self.copies[self.order[-1]].lane.live[:1] = total / world.size
 
     @property
     def present(self) -> list[bool]:

@@ -142,6 +142,26 @@ def test_ranks_exchange_flags_only_if_one_has_something_to_say(ranks: Ranks) -> 
         assert heard == same == [step == 8 for step in range(12)]
 
 
+def unwatched_after_quiet(world: ProcessGroupWorld) -> bool:
+    """Steps without flags, then one that is not watched and in which a rank has news: whether the gradients are finite."""
+    model = net()
+    engine = Engine(PLANS["exact"], dict(model.named_parameters()), world)
+    for step in range(5):
+        model.zero_grad()
+        engine.half.asks = step == 4 and world.rank == 0
+        if step < 4:
+            engine.watch_gradients()
+        model(torch.ones(8, 16)).square().mean().backward()
+        engine.run(engine.on_gradients())
+        engine.run(engine.after_step())
+    engine.close()
+    return engine.half.asked and all(bool(p.grad.isfinite().all()) for p in model.parameters())
+
+
+def test_a_step_that_is_not_watched_raises_no_alarm(ranks: Ranks) -> None:
+    assert ranks(unwatched_after_quiet, 2) == [True, True]
+
+
 def many_powersgd_steps(world: ProcessGroupWorld, steps: int) -> float:
     plan = Plan([Sync(what=Gradients(bucket_mb=SMALL), codec=ErrorFeedback(LowRank(1)))])
     return float(train(world, plan, True, steps)[0].sum())
