@@ -9,7 +9,7 @@ from typing import Any
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
-from lightning_dopt.strategies.processes.watched import WatchedRanks
+from lightning_dopt.strategies.base import BaseStrategy
 
 
 class LastCheckpoint(ModelCheckpoint):
@@ -35,7 +35,7 @@ class LastCheckpoint(ModelCheckpoint):
         Lightning restores the handler after ``fit``. The strategies of this package save and stop by themselves.
         """
         super().on_train_start(trainer, pl_module)
-        self._stops = not isinstance(trainer.strategy, WatchedRanks)
+        self._stops = not isinstance(trainer.strategy, BaseStrategy)
         self._signaled, self._step = False, trainer.global_step
         if self._stops and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_signal)

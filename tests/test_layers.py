@@ -10,13 +10,13 @@ import lightning_dopt
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 LAYERS = """
-_checks _part _identity _earlier _random _later _units
+_checks _patch _part _identity _earlier _random _later _units
 comm topology schedules what layouts slots pace compress optim outer apply combine transport
 corrections plan plans
 engine simulate forecast planner audit
 lowrank asynchronous pipeline local_learning sharded bilevel elastic federated zeroth_order
 lightning
-strategies/_private strategies/options strategies/resume strategies/heads strategies/processes strategies/replica
+strategies/_private strategies/resume strategies/heads strategies/processes strategies/base strategies/replica
 strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
 strategies/sharded_checkpoints strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link
 strategies/bilevel_module strategies/bilevel strategies/__init__

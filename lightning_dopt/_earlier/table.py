@@ -11,6 +11,7 @@ from typing import NamedTuple
 _CORRECTIONS = """ascend base clip control_variate controlled coordinate_clip download exact_diffusion extra extragradient
 gradient_tracking langevin local_tracking loss_weights masks mixed_momentum moving_average prox prox_skip proximal quasi_global
 restart robust_tracking rounds sam scaffold stiefel"""
+_SHARED = "consensus meter optimizers two_passes weights"
 
 MODULES: dict[str, str | None] = {
     "adaptive": "outer.adaptive",
@@ -31,6 +32,10 @@ MODULES: dict[str, str | None] = {
     "strategies.async_gossip": "strategies.asynchronous.gossip",
     "strategies.async_local": "strategies.asynchronous.local",
     "strategies.elastic_diloco": "strategies.elastic.diloco",
+    "strategies.options": "strategies.base.options",
+    "strategies.processes.collectives": "strategies.base.collectives",
+    "strategies.replica.start": "strategies.base.checks",
+    **{f"strategies.replica.{name}": f"strategies.base.{name}" for name in _SHARED.split()},
     "workers": "elastic.workers",
 }
 """Modules that have moved; ``None``: it has only the names that :data:`NAMES` gives it."""
@@ -54,6 +59,8 @@ NAMES = [
     Name("worker_of", ("data", "data.module"), "data:replica_of"),
     Name("worker_sampler", ("data", "data.module"), "data:rank_sampler"),
     Name("Note", ("pipeline.links",), "pipeline.links:MessageInfo"),
+    Name("share_start", ("strategies.replica.start",), "strategies.base.start:share_start"),
+    Name("make_engine", ("strategies.replica.start",), "strategies.base.driver:make_engine"),
     Name("Context", ("local", "local.base"), "_earlier.removed.corrections:Context", "corrections.Context"),
     Name(
         "DadaoConstants",

@@ -9,8 +9,8 @@ import torch
 
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, TrainerFn
+from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.replica.meter import exact
 
 
 class CommReport(Callback):

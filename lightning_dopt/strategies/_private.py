@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import functools
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt._patch import patch, patched
 from lightning_dopt.lightning import CheckpointConnector, LightningModule, ModelCheckpoint, TrainerFn, TrainerStatus
 
 
@@ -37,12 +38,12 @@ def replace_sigterm(
             before_batch()
         usual(*args)
 
-    setattr(loop, name, advance if name == "advance" else before_batch)
-    connector._sigterm_notifier_fn = on_signal
+    undo_loop = patch(loop, **{name: advance if name == "advance" else before_batch})
+    undo_handler = patch(connector, _sigterm_notifier_fn=on_signal)
 
     def undo() -> None:
-        vars(loop).pop(name, None)
-        vars(connector).pop("_sigterm_notifier_fn", None)
+        undo_loop()
+        undo_handler()
 
     return undo
 
@@ -60,8 +61,7 @@ def replace_requeue(
     usual = getattr(connector, "_slurm_sigusr_handler_fn", None)
     if usual is None or trainer.world_size == 1:
         return lambda: None, lambda: None
-    connector._slurm_sigusr_handler_fn = on_warning
-    return lambda: usual(signal.SIGUSR1, None), lambda: vars(connector).pop("_slurm_sigusr_handler_fn", None)
+    return lambda: usual(signal.SIGUSR1, None), patch(connector, _slurm_sigusr_handler_fn=on_warning)
 
 
 def before_train_end(trainer: Any, call: Callable[[], None]) -> Callable[[], None]:
@@ -75,8 +75,7 @@ def before_train_end(trainer: Any, call: Callable[[], None]) -> Callable[[], Non
         call()
         type(loop).on_run_end(loop)
 
-    loop.on_run_end = on_run_end
-    return lambda: vars(loop).pop("on_run_end", None)
+    return patch(loop, on_run_end=on_run_end)
 
 
 def received_sigterm(trainer: Any) -> None:
@@ -190,14 +189,9 @@ def is_training(module: Any) -> bool:
     return bool(running and trainer is not None and trainer.state.fn == TrainerFn.FITTING)
 
 
-@contextmanager
-def own_paths(strategy: Any) -> Iterator[None]:
+def own_paths(strategy: Any) -> AbstractContextManager[None]:
     """Within the block, a ``ModelParallelStrategy`` uses each rank's path, and does not broadcast that of rank 0."""
-    strategy.broadcast = lambda path, src=0: path
-    try:
-        yield
-    finally:
-        del strategy.broadcast
+    return patched(strategy, broadcast=lambda path, src=0: path)
 
 
 def with_weights(checkpoint: dict[str, Any], weights: dict[str, Any]) -> dict[str, Any]:
@@ -228,22 +222,12 @@ def shard_over(strategy: Any, size: int) -> None:
     strategy._data_parallel_size, strategy._tensor_parallel_size = size, 1
 
 
-@contextmanager
-def configures_model(module: Any) -> Iterator[None]:
+def configures_model(module: Any) -> AbstractContextManager[None]:
     """Within the block, a module has a ``configure_model``, without which ``ModelParallelStrategy`` refuses it.
 
     The module is sharded by then.
     """
-    had = "configure_model" in vars(module)
-    before = module.configure_model
-    module.configure_model = lambda: None
-    try:
-        yield
-    finally:
-        if had:
-            module.configure_model = before
-        else:
-            del module.configure_model
+    return patched(module, configure_model=lambda: None)
 
 
 def log_again(module: Any, values: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
@@ -19,13 +20,14 @@ from lightning_dopt.bilevel.plan import BilevelPlan, Sweep
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
-from lightning_dopt.lightning import TrainerFn
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, TrainerFn
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.two_passes import muted
 from lightning_dopt.strategies.bilevel_module import BilevelModule
 from lightning_dopt.strategies.named import HALF_HOUR, BufferPolicy, Evaluate
-from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.replica.two_passes import muted
 from lightning_dopt.topology.base import Topology
 
 _LOWER, _UPPER = 0, 1
@@ -45,6 +47,11 @@ class BilevelStrategy(ReplicaStrategy):
         timeout: See :class:`ReplicaStrategy`.
         process_group_backend: See :class:`ReplicaStrategy`.
         start_method: See :class:`ReplicaStrategy`.
+        accelerator: See ``DDPStrategy``.
+        parallel_devices: See ``DDPStrategy``.
+        cluster_environment: See ``DDPStrategy``.
+        checkpoint_io: See ``DDPStrategy``.
+        precision_plugin: See ``DDPStrategy``.
 
     Raises:
         ValueError: a plan that does not have two levels or does not suit the number of ranks, when the strategy or the Trainer is
@@ -65,6 +72,12 @@ class BilevelStrategy(ReplicaStrategy):
         timeout: timedelta | float = HALF_HOUR,
         process_group_backend: str | None = None,
         start_method: StartMethod = "popen",
+        *,
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
     ) -> None:
         if not isinstance(plan, BilevelPlan):
             raise ValueError(f"{type(self).__name__}(plan={plan!r}): must be a BilevelPlan, such as bilevel.sparkle()")
@@ -80,6 +93,11 @@ class BilevelStrategy(ReplicaStrategy):
             timeout=timeout,
             process_group_backend=process_group_backend,
             start_method=start_method,
+            accelerator=accelerator,
+            parallel_devices=parallel_devices,
+            cluster_environment=cluster_environment,
+            checkpoint_io=checkpoint_io,
+            precision_plugin=precision_plugin,
         )
 
     # ------------------------------------------------------------------ start
@@ -100,7 +118,7 @@ class BilevelStrategy(ReplicaStrategy):
                 )
             _check_optimizers(name, [_private.unwrap_optimizer(o) for o in self.optimizers], levels)
 
-    def _make_engine(self) -> Engine:
+    def _make_engine(self, index: OptimizerIndex) -> Engine:
         module, world = self.lightning_module, self.world
         assert isinstance(module, BilevelModule)
         assert world is not None
@@ -111,7 +129,7 @@ class BilevelStrategy(ReplicaStrategy):
             lower,
             upper,
             world,
-            self._index.lr,
+            index.lr,
             lambda: {n: b for n, b in module.named_buffers() if n in saved},
             self.buffer_policy == "average",
             self.offload,

@@ -19,10 +19,10 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.sharded._private import shard_modules
 from lightning_dopt.sharded.engine import ShardEngine, check_shards
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.checkpoints import copied
-from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
-from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.base.checks import check_training
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.resume.copies import copied
 
 State = dict[str, Any]
 
@@ -85,7 +85,7 @@ class NodeReplicas:
         with torch.no_grad():
             shards = [_local(p) for p in module.parameters()]
         equal.share([*shards, *module.buffers()], dist.get_global_rank(group, 0), group)
-        start.check_training(self.plan, [_private.unwrap_optimizer(o) for o in trainer.optimizers], trainer)
+        check_training(self.plan, [_private.unwrap_optimizer(o) for o in trainer.optimizers], trainer)
         self._make_engine(trainer)
 
     def _make_engine(self, trainer: Any) -> None:

@@ -7,15 +7,12 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Literal
 
-import torch
-import torch.distributed as dist
 from torch.optim import Optimizer
 
 from lightning_dopt import plans
-from lightning_dopt._checks import check_choice, check_duration, check_int
+from lightning_dopt._checks import check_choice, check_int
 from lightning_dopt._part import as_part
 from lightning_dopt.comm import SyncError, outside
-from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.lightning import ModelParallelStrategy, TrainerFn
@@ -24,17 +21,15 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import Counter, ShardCodecs
 from lightning_dopt.sharded._private import shard_modules
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.nodes import NodeReplicas
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.meter import log_ledger, log_total
-from lightning_dopt.strategies.resume.rank_files import RankFiles
-from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
 from lightning_dopt.strategies.sharded_checkpoints import HasShards, ShardedCheckpoints
 from lightning_dopt.strategies.wrapping import SHARDED_HERE, AfterForward, shard
 
 
-class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrategy):
+class ShardedStrategy(HasShards, ModelParallelStrategy):
     """FSDP2 with compressed all-gathers and reduce-scatters: QSDP, ZeRO++. See :class:`ShardCodecs`.
 
     Parameters, gradients and optimizer states are sharded over all ranks. A module that calls ``fully_shard`` in its
@@ -100,12 +95,11 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         super().__init__(
             save_distributed_checkpoint=save_distributed_checkpoint,
             process_group_backend=process_group_backend,
-            timeout=check_duration(name, "timeout", timeout),
+            timeout=timeout,
         )
         self.hops, self.node_size, self.after_forward = hops, node_size, after_forward
         self.wrap = list(wrap) if wrap is not None else None
         self._whole_files = not save_distributed_checkpoint
-        self.ledger = Ledger()
         self.steps = 0
         self._counter: Counter | None = None
         self._nodes = NodeReplicas(plan) if plan is not None else None
@@ -148,7 +142,7 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         assert module is not None
         plan = None if self._nodes is None else self._nodes.plan
         options = f"{self.codecs!r}, wrap={self.wrap!r}, after_forward={self.after_forward!r}, between={plan!r}"
-        start.refuse_unequal_ranks(options, module)
+        refuse_unequal_ranks(options, module)
         if not shard_modules(module):
             shard(module, self.wrap, self.device_mesh["data_parallel"], self._kept, self._node_size)
         elif module not in SHARDED_HERE and (self.wrap is not None or self.after_forward not in ("free", "auto")):
@@ -171,38 +165,23 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
             assert self._timeout is not None
             self._nodes.connect(trainer, self.ledger, self._timeout, self._diagnose)
         if trainer.state.fn == TrainerFn.FITTING:
-            self._signal = StopSignal(trainer, lambda: True, self._exchange, late=False)
+            self._signal = StopSignal(trainer, lambda: True, self._reduce_stop, late=False)
 
     @property
     def _step(self) -> int:
         return self.steps
 
-    def _exchange(self, stop: bool) -> Callable[[], bool]:
-        """Find out whether a rank stops, and save if one was warned of the time limit. Collective."""
-        assert self._signal is not None
-        flags = torch.tensor([stop, self._signal.requeues], dtype=torch.int64, device=self.root_device)
-        dist.all_reduce(flags, dist.ReduceOp.MAX)
-        outside.count_all_reduce(flags.nbytes)
-        stops, save = flags.tolist()
-        if save:
-            self._signal.requeue()
-        return lambda: bool(stops)
-
     def setup_environment(self) -> None:
-        """Create the process group, and watch the other ranks during ``fit``."""
+        """Create the process groups."""
         super().setup_environment()
         if self._nodes is not None:
             assert self.lightning_module is not None
             self._device_mesh = self.lightning_module._device_mesh = self._nodes.mesh(self.root_device)
-        self._start_watch()
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Give each rank other samples."""
         return {"num_replicas": self.world_size, "rank": self.global_rank}
-
-    def _diagnose(self, label: str, step: int) -> str:
-        return self._watch.diagnose(label, step) if self._watch is not None else ""
 
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks. If the connection to a rank is lost, print which one."""
@@ -217,14 +196,12 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
 
     # ------------------------------------------------------------------ the step
 
-    def on_train_start(self) -> None:
-        """Start the plan between nodes, from the weights that were created or loaded, and restore random states."""
-        super().on_train_start()
+    def _start_training(self) -> None:
+        """Start the plan between nodes, from the weights that were created or loaded."""
         assert self.lightning_module is not None
         if self._nodes is not None:
             self._nodes.begin(self.lightning_module.trainer)
         self._checkpoints.trained = True
-        self._checkpoints.resume.on_train_start(self.lightning_module.trainer)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run syncs between nodes that come before the forward pass, then the module's training step."""
@@ -265,25 +242,13 @@ class ShardedStrategy(RankFiles, HasShards, WritesWholeFiles, ModelParallelStrat
         if self._nodes is not None:
             self._nodes.end()
 
-    def on_train_end(self) -> None:
-        """Log the bytes of the whole run."""
-        super().on_train_end()
-        assert self.lightning_module is not None
-        log_total(self.lightning_module.trainer, self.ledger)
-
     def teardown(self) -> None:
         """Release what belongs to this fit."""
         if self._nodes is not None and not self.interrupted:
             self._nodes.close()
-        self._checkpoints.resume.teardown()
         super().teardown()
 
     # ------------------------------------------------------------------ checkpoints
-
-    def barrier(self, name: str | None = None) -> None:
-        """Wait for all ranks, except in a failed run."""
-        if not self.interrupted:
-            super().barrier(name)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; the mean of all nodes if they differ, and nothing in a failed run."""

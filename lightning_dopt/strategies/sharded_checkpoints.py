@@ -9,11 +9,10 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.nodes import NodeReplicas
-from lightning_dopt.strategies.processes.watched import WatchedRanks
 from lightning_dopt.strategies.resume import ExactResume, shard_folders
 from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
@@ -23,10 +22,9 @@ KEY = "lightning_dopt.sharded"
 """Entry of the checkpoint with the counters, the checksums of the shards, and the name of the ranks' files."""
 
 
-class HasShards(WatchedRanks):
+class HasShards(BaseStrategy):
     """A strategy that shards the model."""
 
-    ledger: Ledger
     steps: int
     _nodes: NodeReplicas | None
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt import Simulation, plans
-from lightning_dopt.strategies.replica.start import refuse_optimizers
+from lightning_dopt.strategies.base.checks import refuse_optimizers
 from tests.support.problems import reaches
 
 OPTIMIZERS: dict[str, Callable[[list[Tensor]], Optimizer]] = {

@@ -42,7 +42,7 @@ from lightning_dopt.elastic.spare import can_run
 from lightning_dopt.elastic.workers import Workers
 from lightning_dopt.elastic.world import ElasticWorld
 from lightning_dopt.strategies.elastic.strategy import LIGHTHOUSE, WORKER, WORKERS
-from lightning_dopt.strategies.replica.checkpoints import copied
+from lightning_dopt.strategies.resume.copies import copied
 from tests.support.inside import first_lane
 from tests.support.problems import Quadratics
 

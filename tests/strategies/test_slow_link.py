@@ -13,7 +13,7 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.compress import E3M0
 from lightning_dopt.strategies import SlowLinkStrategy
-from lightning_dopt.strategies.replica.outer_momentum import few_rounds
+from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 

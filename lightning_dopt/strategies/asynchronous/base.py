@@ -14,11 +14,11 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatTensors
-from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.processes.collectives import StartMethod
+from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State, copied
+from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State
 from lightning_dopt.strategies.resume._private_loops import validation_due
+from lightning_dopt.strategies.resume.copies import copied
 
 
 class Exchange(Protocol):
@@ -68,6 +68,7 @@ class AsyncStrategy(ReplicaStrategy):
         timeout: See :class:`ReplicaStrategy`.
         process_group_backend: See :class:`ReplicaStrategy`; the exchange always goes over gloo.
         start_method: See :class:`ReplicaStrategy`.
+        **options: Lightning's own, such as ``checkpoint_io``.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class AsyncStrategy(ReplicaStrategy):
         timeout: timedelta | float,
         process_group_backend: str | None,
         start_method: StartMethod,
+        **options: Any,
     ) -> None:
         super().__init__(
             plan=Plan(),
@@ -86,6 +88,7 @@ class AsyncStrategy(ReplicaStrategy):
             timeout=timeout,
             process_group_backend=process_group_backend,
             start_method=start_method,
+            **options,
         )
         self.exchange: Exchange | None = None
         self._checkpoints: AsyncCheckpoints = AsyncCheckpoints(self)
@@ -131,7 +134,8 @@ class AsyncStrategy(ReplicaStrategy):
         if not self.exchange.running:
             self.exchange.start()
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if self._index.position(_private.unwrap_optimizer(optimizer)) == self.clock_index:
+        assert self.driver is not None
+        if self.driver.is_clock(optimizer):
             self.after_local_step(self.exchange.local_step())
         return out
 

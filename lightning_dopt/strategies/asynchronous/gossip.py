@@ -16,9 +16,10 @@ from lightning_dopt.asynchronous.async_gossip import AsyncGossip
 from lightning_dopt.asynchronous.dadao import Dadao
 from lightning_dopt.asynchronous.edges import Matchings
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
-from lightning_dopt.strategies.processes.collectives import StartMethod
+from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.topology import Ring
 from lightning_dopt.topology.base import Topology
 
@@ -50,6 +51,11 @@ class AsyncGossipStrategy(AsyncStrategy):
         timeout: See :class:`ReplicaStrategy`.
         process_group_backend: See :class:`ReplicaStrategy`; pairs always use gloo.
         start_method: See :class:`ReplicaStrategy`.
+        accelerator: See ``DDPStrategy``.
+        parallel_devices: See ``DDPStrategy``.
+        cluster_environment: See ``DDPStrategy``.
+        checkpoint_io: See ``DDPStrategy``.
+        precision_plugin: See ``DDPStrategy``.
 
     Raises:
         ValueError: an argument outside its range; a graph that pairs cannot use, when the Trainer is made.
@@ -67,9 +73,26 @@ class AsyncGossipStrategy(AsyncStrategy):
         timeout: timedelta | float = timedelta(minutes=30),
         process_group_backend: str | None = None,
         start_method: StartMethod = "popen",
+        *,
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
     ) -> None:
         name = type(self).__name__
-        super().__init__(evaluate, measure_every, timeout, process_group_backend, start_method)
+        super().__init__(
+            evaluate,
+            measure_every,
+            timeout,
+            process_group_backend,
+            start_method,
+            accelerator=accelerator,
+            parallel_devices=parallel_devices,
+            cluster_environment=cluster_environment,
+            checkpoint_io=checkpoint_io,
+            precision_plugin=precision_plugin,
+        )
         self.topology = as_part(name, "topology", topology if topology is not None else Ring(), Topology)
         self.momentum: Momentum = momentum
         check_choice(name, "momentum", momentum, ("none", "acid", "dadao"))

@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Literal
 
+import torch
+
 from lightning_dopt._checks import check_choice, check_int
 from lightning_dopt._part import as_part
 from lightning_dopt.asynchronous.async_local import AsyncLocal
@@ -14,10 +16,11 @@ from lightning_dopt.asynchronous.hub_methods import delayed_nesterov
 from lightning_dopt.asynchronous.hub_rules import HubRule
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_dopt.pace import LocalSteps
 from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
-from lightning_dopt.strategies.processes.collectives import StartMethod
+from lightning_dopt.strategies.base.collectives import StartMethod
 
 
 class AsyncLocalStrategy(AsyncStrategy):
@@ -40,6 +43,11 @@ class AsyncLocalStrategy(AsyncStrategy):
         timeout: See :class:`ReplicaStrategy`.
         process_group_backend: See :class:`ReplicaStrategy`; messages to and from the hub always use gloo.
         start_method: See :class:`ReplicaStrategy`.
+        accelerator: See ``DDPStrategy``.
+        parallel_devices: See ``DDPStrategy``.
+        cluster_environment: See ``DDPStrategy``.
+        checkpoint_io: See ``DDPStrategy``.
+        precision_plugin: See ``DDPStrategy``.
 
     Raises:
         ValueError: an argument outside its range, or a codec that a hub cannot use; shares or speeds for another number of ranks,
@@ -58,9 +66,26 @@ class AsyncLocalStrategy(AsyncStrategy):
         timeout: timedelta | float = timedelta(minutes=30),
         process_group_backend: str | None = None,
         start_method: StartMethod = "popen",
+        *,
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
     ) -> None:
         name = type(self).__name__
-        super().__init__(evaluate, measure_every, timeout, process_group_backend, start_method)
+        super().__init__(
+            evaluate,
+            measure_every,
+            timeout,
+            process_group_backend,
+            start_method,
+            accelerator=accelerator,
+            parallel_devices=parallel_devices,
+            cluster_environment=cluster_environment,
+            checkpoint_io=checkpoint_io,
+            precision_plugin=precision_plugin,
+        )
         self.rule = rule
         if isinstance(local_steps, int):
             local_steps = LocalSteps(check_int(name, "local_steps", local_steps, 1), dynamic=True)

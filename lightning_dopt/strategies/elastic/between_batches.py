@@ -9,8 +9,8 @@ import torch
 
 from lightning_dopt.elastic import ElasticEngine, ElasticRounds
 from lightning_dopt.lightning import Callback, LightningModule
-from lightning_dopt.strategies.replica.consensus import ConsensusModel
-from lightning_dopt.strategies.replica.weights import WeightSwap
+from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.weights import WeightSwap
 
 
 class AnchorModel(ConsensusModel):

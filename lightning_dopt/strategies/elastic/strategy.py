@@ -28,10 +28,12 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.driver import make_engine
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
-from lightning_dopt.strategies.replica import ReplicaStrategy, start
-from lightning_dopt.strategies.replica.checkpoints import copied
+from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume import replica_files, whole_files
+from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.rng import rng_state
 
 WORKER, WORKERS, LIGHTHOUSE, HOST = "DOPT_WORKER", "DOPT_WORKERS", "TORCHFT_LIGHTHOUSE", "DOPT_HOST"
@@ -186,13 +188,11 @@ class ElasticStrategy(ReplicaStrategy):
         assert self._made is not None
         return self._made
 
-    def _make_engine(self) -> ElasticEngine:
+    def _make_engine(self, index: OptimizerIndex) -> ElasticEngine:
         assert self.lightning_module is not None
         assert self.world is not None
         average = self.buffer_policy == "average"
-        made = start.make_engine(
-            self.plan, self.lightning_module, self._index, self.world, average, self.offload, ElasticEngine
-        )
+        made = make_engine(self.plan, self.lightning_module, index, self.world, average, self.offload, ElasticEngine)
         assert isinstance(made, ElasticEngine)
         return made
 
@@ -288,7 +288,8 @@ class ElasticStrategy(ReplicaStrategy):
 
     def _warn_at_start(self) -> None:
         """Others may join at any time."""
-        self._silent = True
+        assert self.driver is not None
+        self.driver.never_warn()
 
     # ------------------------------------------------------------------ state of members
 

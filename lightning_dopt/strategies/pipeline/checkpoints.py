@@ -14,8 +14,8 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.heads import give_optimizer_state, take_optimizer_state
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.stages import is_placeholder
-from lightning_dopt.strategies.replica.checkpoints import copied
 from lightning_dopt.strategies.resume import ExactResume, whole_files
+from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]

@@ -12,11 +12,9 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.step import StagedStep
-from lightning_dopt.strategies.replica.meter import log_total
-from lightning_dopt.strategies.resume.rank_files import RankFiles
 
 
-class PipelineEvaluation(RankFiles, PipelineRanks):
+class PipelineEvaluation(PipelineRanks):
     """Runs steps of validation and test, and collects the whole model for checkpoints and after ``fit``."""
 
     outputs: Literal["all", "last"]
@@ -59,12 +57,6 @@ class PipelineEvaluation(RankFiles, PipelineRanks):
             if self.whole_at_end:
                 with self._answers("weights of all stages"):
                     self.parts.fill()
-
-    def on_train_end(self) -> None:
-        """Log the bytes of the whole run."""
-        super().on_train_end()
-        if self.pipeline is not None:
-            log_total(self._trainer, self.pipeline.ledger)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The whole model on the rank that writes checkpoints: the mean of all replicas. Collective."""

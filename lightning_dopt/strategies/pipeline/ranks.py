@@ -15,10 +15,10 @@ from lightning_dopt.lightning import SIGTERMException, TrainerFn
 from lightning_dopt.local_learning.heads import Heads
 from lightning_dopt.pipeline import Link, Pipeline, Schedule
 from lightning_dopt.plan import Plan
+from lightning_dopt.strategies.base.collectives import Collectives
 from lightning_dopt.strategies.pipeline.lazy import LazyBatches
 from lightning_dopt.strategies.pipeline.replicas import Islands, PipelineReplicas
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
-from lightning_dopt.strategies.processes.collectives import Collectives
 from lightning_dopt.strategies.resume.resumable_loader import is_stateful
 from lightning_dopt.strategies.resume.rng import portable_state, set_portable_state
 

@@ -19,10 +19,10 @@ from lightning_dopt.lightning import LightningModule
 from lightning_dopt.pipeline import Program
 from lightning_dopt.pipeline.p2p import backends
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.checkpoints import copied
-from lightning_dopt.strategies.replica.consensus import ConsensusModel
-from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.checks import check_directions, check_momentum, refuse_optimizers, refuse_schedulers
+from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.resume.copies import copied
 
 MEAN_GRADIENT = Plan([Sync(what="gradients")])
 """The default plan between pipelines: gradients are averaged in every step."""
@@ -111,10 +111,10 @@ class PipelineReplicas:
         Raises:
             ValueError: the plan does not suit the optimizers, the schedulers or stages.
         """
-        start.refuse_schedulers(self.plan, schedulers)
-        start.check_momentum(self.plan, optimizers)
-        start.refuse_optimizers(self.plan, optimizers)
-        start.check_directions(self.plan, optimizers, module.trainer)
+        refuse_schedulers(self.plan, schedulers)
+        check_momentum(self.plan, optimizers)
+        refuse_optimizers(self.plan, optimizers)
+        check_directions(self.plan, optimizers, module.trainer)
         index = OptimizerIndex(module, optimizers, 0)
         away = set(foreign)
         mine = {name: p for name, p in index.trainable.items() if name not in away}

@@ -29,6 +29,10 @@ from lightning_dopt.pipeline.cut import Balance
 from lightning_dopt.pipeline.engines import Engine as PipelineEngine
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.meter import log_ledger
+from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.heads import attached, example_of
 from lightning_dopt.strategies.pipeline import checks
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints, forget
@@ -36,11 +40,7 @@ from lightning_dopt.strategies.pipeline.evaluation import PipelineEvaluation
 from lightning_dopt.strategies.pipeline.replicas import MEAN_GRADIENT, PipelineReplicas, check_plan, refuse_ties
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule, cut_module
 from lightning_dopt.strategies.pipeline.step import StagedStep, Undo
-from lightning_dopt.strategies.processes.collectives import StartMethod
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.meter import log_ledger
-from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.resume import _private_loops as loops
 
 
@@ -182,7 +182,7 @@ class PipelineStrategy(PipelineEvaluation):
         if fitting:
             checks.check_module(module, trainer.callbacks)
         with self._answers("comparison of options"):
-            start.refuse_unequal_ranks(f"{self.signature}, split={self.split!r}, {self.plan!r}", module)
+            refuse_unequal_ranks(f"{self.signature}, split={self.split!r}, {self.plan!r}", module)
         self.model = self.precision_plugin.convert_module(module)
         self.model_to_device()
         self._cut(module, fitting)
@@ -281,7 +281,8 @@ class PipelineStrategy(PipelineEvaluation):
         self._undo.append(staged.clip_for(self.precision_plugin))
         self.steps = 0
         assert self.pipeline is not None
-        self.pipeline.ledger.outside = outside.tally()
+        self.ledger = self.pipeline.ledger
+        self.ledger.outside = outside.tally()
         self._checkpoints.begin()
         self._begin_replicas(module)
         self._checkpoints.restore()
@@ -299,9 +300,6 @@ class PipelineStrategy(PipelineEvaluation):
         super().on_train_start()
         if self.probability is not None and len(loops.training_loaders(self._trainer) or ()) > 1:
             raise ValueError("Clapping: repeats the batches of one training loader, not of several")
-        with self._answers("comparison of loaders"):
-            start.refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
-        self._checkpoints.resume.on_train_start(self._trainer)
         if self.plan is not None:
             warn_of_few_rounds(self.plan, self._trainer)
 
@@ -346,5 +344,4 @@ class PipelineStrategy(PipelineEvaluation):
             self._undo.pop()()
         if self.replicas is not None:
             self.replicas.close()
-        self._checkpoints.resume.teardown()
         super().teardown()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.lightning import DDPStrategy, rank_zero_warn
+from lightning_dopt.lightning import ParallelStrategy, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.watch import Watch
 
@@ -61,7 +61,7 @@ def answers(where: str, rank: int, step: int, watch: Watch | None) -> Iterator[N
 
 
 @contextmanager
-def rendezvous(strategy: DDPStrategy, timeout: timedelta) -> Iterator[None]:
+def rendezvous(strategy: ParallelStrategy, timeout: timedelta) -> Iterator[None]:
     """Within the block, errors name the address at which the processes connect to each other.
 
     Args:

@@ -15,10 +15,10 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.layouts import conform_states
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies.processes.collectives import Collectives
-from lightning_dopt.strategies.replica import start
+from lightning_dopt.strategies.base.checks import refuse_unequal_names
+from lightning_dopt.strategies.base.collectives import Collectives
+from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.replica.changes import Changes
-from lightning_dopt.strategies.replica.consensus import ConsensusModel
 from lightning_dopt.strategies.replica.pacer import Pacer
 from lightning_dopt.strategies.replica.places import Place, refuse_places
 
@@ -55,9 +55,8 @@ class Agreement(Collectives):
         """Whether all ranks take the same steps, so that a collective between two steps is possible."""
         return self.world_size > 1 and not self.tolerant
 
-    def on_train_start(self) -> None:
+    def _start_training(self) -> None:
         """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded."""
-        super().on_train_start()
         if self.engine is not None:
             self.engine.flat.reclaim()
             self.engine.flat.hand_back()
@@ -117,8 +116,7 @@ class Agreement(Collectives):
         assert self._changes is not None
         places = [0] * self.world_size
         places[self.global_rank] = place.at(self.engine.step)
-        warned = self._signal is not None and self._signal.requeues
-        own = upload([*places, stop, warned, self._changes.trained, 0], torch.int64, self.root_device)
+        own = upload([*places, *self._flags(stop), self._changes.trained, 0], torch.int64, self.root_device)
         own[-1] = self._changes.written
         pending = self._reduce_max(own)
 
@@ -156,7 +154,7 @@ class Agreement(Collectives):
         assert module is not None
         assert old is not None
         now = [name for name, p in module.named_parameters() if p.requires_grad]
-        start.refuse_unequal_names(now, self.world_size)
+        refuse_unequal_names(now, self.world_size)
         old.run(old.restart())
         before = {name: id(p) for name, p in old.parameters.items()}
         self._connect()

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any
-
-from torch import Tensor
 
 from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.resume import ExactResume, replica_files, whole_files
+from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
 
@@ -260,24 +259,3 @@ class ReplicaCheckpoints:
                 f"{type(self.strategy).__name__}(buffers={after!r}): the checkpoint was written with buffers={before!r}; "
                 f"resume with buffers={before!r}"
             )
-
-
-def copied(value: Any, device: str | None = None) -> Any:
-    """Copy the tensors in nested dictionaries and lists, to ``device`` if given; other values are shared.
-
-    Tied weights stay tied: what has two names is copied once, and takes its place in a file once.
-    """
-    return _copied(value, device, {})
-
-
-def _copied(value: Any, device: str | None, made: dict[Hashable, Tensor]) -> Any:
-    if isinstance(value, Tensor):
-        place = (value.data_ptr(), value.dtype, value.shape, value.stride())
-        if not value.data_ptr() or place not in made:  # an empty tensor has no address
-            made[place] = value.detach().to(device, copy=True) if device is not None else value.detach().clone()
-        return made[place]
-    if isinstance(value, dict):
-        return {k: _copied(v, device, made) for k, v in value.items()}
-    if isinstance(value, list):
-        return [_copied(v, device, made) for v in value]
-    return value

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.meter import exact, log_total
 from lightning_dopt.strategies.replica.places import Place
-from lightning_dopt.strategies.replica.start import warn_of_silence
-from lightning_dopt.strategies.resume.rank_files import RankFiles
 
 
-class ReplicaEvaluation(RankFiles, Agreement):
+class ReplicaEvaluation(Agreement):
     """Swaps the consensus model into the module for validation and checkpoints, and leaves it there after ``fit``."""
 
     _checkpoints: ReplicaCheckpoints
-    _silent: bool
-    """Whether a warning has said already that ranks exchange nothing."""
 
     def before_validation(self) -> None:
         """Swap the consensus model in, before any callback of validation."""
@@ -45,9 +41,8 @@ class ReplicaEvaluation(RankFiles, Agreement):
             return
         if self.consensus.distance is not None:
             module.log("consensus/distance", exact(self.consensus.distance), sync_dist=True)
-        assert self.world is not None
-        module.log("comm/bytes", exact(self.world.ledger.bytes), sync_dist=True)
-        module.log("comm/total_bytes", exact(self.world.ledger.total), sync_dist=True)
+        module.log("comm/bytes", exact(self.ledger.bytes), sync_dist=True)
+        module.log("comm/total_bytes", exact(self.ledger.total), sync_dist=True)
 
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in after all callbacks, unless one has written others."""
@@ -66,24 +61,20 @@ class ReplicaEvaluation(RankFiles, Agreement):
             self.consensus.unite()
 
     def on_train_end(self) -> None:
-        """Leave one model on all ranks, also after the module's own hook, and log the bytes of the whole run."""
+        """Leave one model on all ranks, also after the module's own hook."""
         self.after_training_callbacks()
         super().on_train_end()
-        if self.world is not None:
-            log_total(self._trainer, self.world.ledger)
 
     def end_training(self) -> None:
         """The work of :meth:`finish_training`, which is not called if a finished run is started again."""
         self._checkpoints.hide()
         done = self._checkpoints.ended or self.interrupted
-        if self.engine is None or self.consensus is None or done:
+        if self.driver is None or self.consensus is None or done:
             return
         self._compare_places(Place.END)
         self._checkpoints.end()
-        if self.engine.step and not self._silent:
-            warn_of_silence(self.engine, self.engine.step, self.world_size)
-        self.engine.run(self.engine.finish())
-        for parameter in self.engine.parameters.values():  # frees memory for the mean
+        self.driver.finish()
+        for parameter in self.driver.engine.parameters.values():  # frees memory for the mean
             parameter.grad = None
         if self.evaluate != "local":
             self.consensus.leave()

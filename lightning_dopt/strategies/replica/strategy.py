@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -14,9 +12,8 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_flag, check_int
 from lightning_dopt._part import as_part
-from lightning_dopt.comm import Link, ProcessGroupWorld, outside
+from lightning_dopt.comm import Link, ProcessGroupWorld
 from lightning_dopt.comm.leave_out import make_leave_out
-from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.links import REST, OnLostPeer, make_links
 from lightning_dopt.engine import Engine
@@ -35,21 +32,25 @@ from lightning_dopt.lightning import (
 from lightning_dopt.pace import LocalSteps
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.processes.collectives import StartMethod
+from lightning_dopt.strategies.base import PlanDriver
+from lightning_dopt.strategies.base.anchor_model import check_anchors
+from lightning_dopt.strategies.base.checks import (
+    check_late_steps,
+    refuse_unequal_ranks,
+    warn_of_averages,
+)
+from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.driver import make_engine
+from lightning_dopt.strategies.base.meter import check_step_seconds
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.anchor_model import check_anchors
 from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.consensus import ConsensusModel
 from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
-from lightning_dopt.strategies.replica.gradients import GradientSync
-from lightning_dopt.strategies.replica.meter import Meter, check_step_seconds
-from lightning_dopt.strategies.replica.optimizers import CopiesOfWeights, OptimizerIndex
-from lightning_dopt.strategies.replica.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
-from lightning_dopt.strategies.replica.two_passes import check_two_passes
 
 
 class ReplicaStrategy(ReplicaEvaluation):
@@ -166,11 +167,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self.link = link
         self.consensus: ConsensusModel | None = None
         self.pacer: Pacer | None = None
-        self._meter: Meter | None = None
         self._checkpoints = ReplicaCheckpoints(self)
-        self._copies = CopiesOfWeights()
-        self._gradients: GradientSync | None = None
-        self._silent = False
 
     consensus_class: type[ConsensusModel] = ConsensusModel
     writes = True
@@ -230,35 +227,30 @@ class ReplicaStrategy(ReplicaEvaluation):
         assert module is not None
         assert world is not None
         self._device = super().root_device
-        world.ledger = Ledger(outside=outside.tally())
+        world.ledger = self._new_ledger()
         world.clock = LinkClock(self.link) if self.link is not None else None
-        start.refuse_schedulers(self.plan, self.lr_scheduler_configs)
         with self._answers("comparison of options"):
-            start.refuse_unequal_ranks(self._options(), module)
+            refuse_unequal_ranks(self._options(), module)
         self._resumed = self._checkpoints.restored
         if not self._resumed:
             self._share_start(module)
-        self._meter = Meter(trainer, world, self.link_step_seconds)
         self._connect()
+        assert self.driver is not None
         assert self.engine is not None
         self._begun = False
         if self.pace is not None:
             check_trainer(self.pace, module, trainer)
             self.pacer = Pacer(self.pace, self.engine)
         if self.leave_out:
-            start.check_late_steps(self.leave_out, module, trainer)
-        check_two_passes(self.engine, module, trainer)
+            check_late_steps(self.leave_out, module, trainer)
         self._checkpoints.begin()
-        start.check_training(
-            self.engine.plan, self._index.optimizers, trainer
-        )  # a resumed run keeps the plan it began with
+        self.driver.check()
         early = self._exchange_now if self.in_step and self.engine.together else None
         late = self.plan.overlaps or self.leave_out > 0
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
-        assert self._gradients is not None
-        trainer.callbacks.insert(0, BeforeCallbacks(self, not self._gradients.idle))
+        trainer.callbacks.insert(0, BeforeCallbacks(self, not self.driver.idle))
         if self.evaluate != "local":
-            start.warn_of_averages(self.plan, self.world_size, trainer.callbacks)
+            warn_of_averages(self.plan, self.world_size, trainer.callbacks)
 
     def _options(self) -> str:
         """The options that must be equal on all ranks, as text."""
@@ -274,49 +266,31 @@ class ReplicaStrategy(ReplicaEvaluation):
     def _connect(self) -> None:
         module = self.lightning_module
         assert module is not None
-        inner = [_private.unwrap_optimizer(o) for o in self.optimizers]
-        self._index = OptimizerIndex(module, inner, self.clock_index)
-        if self.engine is not None:
-            self.engine.close()
-        self.engine = self._make_engine()
+        if self.driver is None:
+            self.driver = PlanDriver(self._trainer, self._make_engine, self.clock_index, self.link_step_seconds)
+        else:
+            self.driver.reconnect()
+        self.engine = self.driver.engine
         self.consensus = self.consensus_class(self.engine, module)
         self.consensus.anchored = self.evaluate == "anchor"
-        self._changes, self._copies = Changes(module, self.engine), CopiesOfWeights()
-        assert self._meter is not None
-        self._gradients = GradientSync(self.engine, self._index, self._meter, self.precision_plugin)
+        self._changes = Changes(module, self.engine)
         measures = self.pace is not None or self.measure_every > 0
-        self._has_local_steps = self._gradients.idle and not (measures or self._index.several)
+        self._has_local_steps = self.driver.idle and not (measures or self.driver.index.several)
         if self.pacer is not None:
             self.pacer.engine = self.engine
 
-    def _make_engine(self) -> Engine:
+    def _make_engine(self, index: OptimizerIndex) -> Engine:
         """Create the engine of the module and its optimizers."""
         assert self.lightning_module is not None
         assert self.world is not None
         average = self.buffer_policy == "average"
-        return start.make_engine(self.plan, self.lightning_module, self._index, self.world, average, self.offload)
+        return make_engine(self.plan, self.lightning_module, index, self.world, average, self.offload)
 
     def _share_start(self, module: LightningModule) -> None:
         with self._answers("broadcast of the start"):
-            start.share_start(module)
+            share_start(module)
 
     # ------------------------------------------------------------------ the step
-
-    def on_train_start(self) -> None:
-        """Refuse unequal numbers of batches, which would make ranks wait for ever, and restore random states."""
-        super().on_train_start()
-        with self._answers("comparison of loaders"):
-            start.refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
-        self._warn_at_start()
-        self._checkpoints.resume.on_train_start(self._trainer)
-
-    def _warn_at_start(self) -> None:
-        """Say at once if ranks will never exchange anything, where the number of steps is known."""
-        assert self.engine is not None
-        module, steps = self.lightning_module, self._trainer.estimated_stepping_batches
-        known = steps > 0 and module is not None and module.automatic_optimization
-        self._silent = start.warn_of_silence(self.engine, steps if known else math.inf, self.world_size)
-        warn_of_few_rounds(self.plan, self._trainer)
 
     def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
         """Move a batch to the device. Skips Lightning's default hooks for that: 1 to 2 % of a small model's step."""
@@ -329,8 +303,7 @@ class ReplicaStrategy(ReplicaEvaluation):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the syncs that come before the forward pass, then the module's training step."""
-        assert self.engine is not None
-        assert self._meter is not None
+        assert self.driver is not None
         if self.pacer is not None:
             self.pacer.begin()
             if not self.pacer.takes_part:
@@ -344,104 +317,87 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self._in_local_step:
             self._changes.begin()
             return super().training_step(*args, **kwargs)
-        if self.engine.is_late:
+        if self.driver.engine.is_late:
             return skipped_loss(self.root_device)
         self._changes.begin()
-        self._meter.computed()
-        if not self.engine.rests:
-            self.engine.run(self.engine.before_step())
+        self.driver.before_step()
         return super().training_step(*args, **kwargs)
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer: gradients are synchronized at the end of the closure, parameters after the update."""
         if not self._begun:
             self._begin_training()
-        module, engine = self.lightning_module, self.engine
-        assert module is not None
-        assert engine is not None
+        driver = self.driver
+        assert driver is not None
         assert self._changes is not None
-        assert self._gradients is not None
+        engine = driver.engine
         if self._has_local_steps and engine.rests:
-            return self._local_step(optimizer, closure, model or module, kwargs)
-        index = self._index.position(_private.unwrap_optimizer(optimizer))
-        clock = index == self.clock_index
+            return self._local_step(driver, optimizer, closure, model or driver.module, kwargs)
         if self.pacer is not None and not self.pacer.takes_part:
             closure()
             engine.skip(1)
             engine.run(self.pacer.agree())
-            self._measure()
+            self._measure(driver)
             return None
         if engine.is_late and not any(engine.gradients):
             closure()
-            self._sync_parameters(engine)
+            self._sync_parameters(driver)
             self._changes.end()
             return None
-        if clock and not module.automatic_optimization and not engine.begun:
-            raise ValueError(
-                "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
-            )
-        out = super().optimizer_step(optimizer, self._gradients.after(closure, index, module), model, **kwargs)
+        out = super().optimizer_step(optimizer, driver.wrap(closure, optimizer), model, **kwargs)
         self._changes.stepped()
-        if clock:
-            self._sync_parameters(engine)
+        if driver.is_clock(optimizer):
+            self._sync_parameters(driver)
         return out
 
-    def _local_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]) -> Any:
+    def _local_step(
+        self, driver: PlanDriver, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]
+    ) -> Any:
         """Take a step between two rounds, which is only counted."""
-        assert self.engine is not None
         assert self._changes is not None
-        assert self._meter is not None
         self._in_local_step = True
         try:
             out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=closure, **options)
         finally:
             self._in_local_step = False
         self._changes.stepped()
-        self.engine.count()
-        self._meter.stepped()
+        driver.engine.count()
+        driver.meter.stepped()
         return out
 
-    def _sync_parameters(self, engine: Engine) -> None:
+    def _sync_parameters(self, driver: PlanDriver) -> None:
         """Run the syncs that are due after a step of the clock optimizer."""
-        assert self._meter is not None
         assert self._changes is not None
-        self._meter.computed()
         if self.pacer is not None:
             self.pacer.computed()
-        if engine.rests:
-            engine.count()
-        else:
-            with self._copies.following(engine, self._index) if engine.communicates() else nullcontext():
-                engine.run(engine.after_step())
+        if driver.after_step():
             self._changes.end()
         if self.pacer is not None:
-            engine.run(self.pacer.agree())
-        self._measure()
+            driver.engine.run(self.pacer.agree())
+        self._measure(driver)
         if self.pacer is not None:
             self.pacer.resume()
 
     def after_backward(self) -> None:
         """Synchronize gradients before any hook sees them, if an optimizer steps next."""
-        if self._gradients is not None:
-            self._gradients.after_backward()
+        if self.driver is not None:
+            self.driver.after_backward()
 
-    def _measure(self) -> None:
-        assert self.engine is not None
-        assert self._meter is not None
+    def _measure(self, driver: PlanDriver) -> None:
         assert self.consensus is not None
-        if self.measure_every and self.engine.step % self.measure_every == 0:
+        if self.measure_every and driver.engine.step % self.measure_every == 0:
             self.consensus.measure()
-        self._meter.stepped()
+        driver.meter.stepped()
 
     @property
     def logs(self) -> bool:
         """Whether :meth:`log_communication` has something to do after this batch."""
-        return self.engine is not None and self._meter is not None and self._meter.due(self.engine)
+        return self.driver is not None and self.driver.meter.due(self.driver.engine)
 
     def log_communication(self) -> None:
         """Log what the ledger has counted, where Lightning writes logs and at the end of an epoch."""
-        if self.engine is not None and self._meter is not None and self.consensus is not None:
-            self._meter.log_if_due(self.engine, self.consensus.distance)
+        if self.driver is not None and self.consensus is not None:
+            self.driver.meter.log_if_due(self.driver.engine, self.consensus.distance)
 
     # ------------------------------------------------------------------ failure and end
 
@@ -456,9 +412,10 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.consensus is not None:
             self.consensus.hide()
             self.consensus.known.forget()
-        if self.engine is not None:
-            self.engine.close()
-            self.engine.flat.release()
+        driver, self.driver = self.driver, None
+        if driver is not None:
+            driver.close()
+            driver.engine.flat.release()
         self._checkpoints.teardown()
         if self.world is not None and not self.tolerant and not self.interrupted:
             self.world.close()  # a process may see hundreds of fits
@@ -467,5 +424,5 @@ class ReplicaStrategy(ReplicaEvaluation):
     def __getstate__(self) -> dict[str, Any]:
         """The state without objects that cannot be pickled, for launchers that start new interpreters."""
         state = super().__getstate__()
-        state.update(_signal=None, _gradients=None, _meter=None)
+        state.update(_signal=None, driver=None)
         return state

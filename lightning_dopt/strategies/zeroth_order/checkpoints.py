@@ -8,7 +8,7 @@ from typing import Any, Literal
 from torch import Tensor
 
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
-from lightning_dopt.strategies.processes.collectives import Collectives
+from lightning_dopt.strategies.base.collectives import Collectives
 from lightning_dopt.strategies.resume import ExactResume, whole_files
 from lightning_dopt.strategies.resume.resume import ordinary
 from lightning_dopt.zeroth_order import UpdateLog, ZerothOrder

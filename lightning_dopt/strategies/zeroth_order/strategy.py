@@ -11,9 +11,7 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
-from lightning_dopt.comm import ProcessGroupWorld, outside
-from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.engine import equal
+from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -21,14 +19,13 @@ from lightning_dopt.lightning import (
     LightningModule,
     Precision,
     TrainerFn,
-    rank_zero_info,
 )
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.processes.collectives import StartMethod
+from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.meter import log_ledger
+from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.replica import start
-from lightning_dopt.strategies.replica.meter import log_ledger, log_total
-from lightning_dopt.strategies.resume.rank_files import RankFiles
 from lightning_dopt.strategies.zeroth_order import pairs
 from lightning_dopt.strategies.zeroth_order.checkpoints import HasUpdates, ZerothOrderCheckpoints
 from lightning_dopt.strategies.zeroth_order.passes import Passes
@@ -37,7 +34,7 @@ from lightning_dopt.zeroth_order import UpdateLog, ZerothOrder
 from lightning_dopt.zeroth_order.updates import KEY
 
 
-class ZerothOrderStrategy(RankFiles, HasUpdates):
+class ZerothOrderStrategy(HasUpdates):
     """Trains without gradients: two forward passes for each random direction, and a byte for each on the wire.
 
     .. code-block:: python
@@ -175,8 +172,8 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
             self._share_start(module)
             return
         with self._answers("comparison of options"):
-            start.refuse_unequal_ranks(self._options(), module)
-        self.world.ledger = Ledger(outside=outside.tally())
+            refuse_unequal_ranks(self._options(), module)
+        self.world.ledger = self._new_ledger()
         self.steps = ZerothOrder(
             self.world,
             self.samples,
@@ -196,18 +193,13 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
     def _share_start(self, module: LightningModule) -> None:
         """Give all ranks the weights and buffers of rank 0. Only tensors that differ are sent. Collective."""
         with self._answers("comparison of weights"):
-            sent = equal.share([*module.parameters(), *module.buffers()], 0)
-        if sent:
-            rank_zero_info(f"{sent:,} bytes of the weights differ between ranks and are sent: use the same seed on all")
+            share_start(module)
 
-    def on_train_start(self) -> None:
-        """Begin with equal weights and loaders on all ranks, and restore random states."""
-        super().on_train_start()
+    def _start_training(self) -> None:
+        """Begin with equal weights on all ranks, and restore the state of the steps."""
         module = self.lightning_module
         assert module is not None
         assert self.steps is not None
-        with self._answers("comparison of loaders"):
-            start.refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
         self._share_start(module)
         self.updates.begin(module)
         self.steps.updates = self.updates
@@ -217,11 +209,14 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         if self._checkpoints.ledger is not None:
             self.steps.world.ledger.load_state_dict(self._checkpoints.ledger)
             self._checkpoints.ledger = None
-        self._checkpoints.resume.on_train_start(self._trainer)
+        self._follow(module)
+
+    def on_train_start(self) -> None:
+        """Give both ranks of a pair the same random state, once a resumed run has restored it."""
+        super().on_train_start()
         if self.parallel_passes:
             with self._answers("comparison of random states"):
                 pairs.share_random_state(self.global_rank, self.root_device)
-        self._follow(module)
 
     def _follow(self, module: LightningModule) -> None:
         """Train the parameters that the optimizer holds now and that are not frozen.
@@ -282,13 +277,8 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
 
     def _exchange(self, stop: bool) -> Callable[[], bool]:
         """Find out whether a rank stops, and save if one was warned of the time limit. Collective."""
-        assert self._signal is not None
-        flags = torch.tensor([stop, self._signal.requeues], dtype=torch.int64, device=self.root_device)
-        stops, save = self._reduce_max(flags)().tolist()
         self._called = False
-        if save:
-            self._signal.requeue()
-        return lambda: bool(stops)
+        return self._reduce_stop(stop)
 
     # ------------------------------------------------------------------ checkpoints and end
 
@@ -305,15 +295,8 @@ class ZerothOrderStrategy(RankFiles, HasUpdates):
         if not self.interrupted:
             self._checkpoints.resume.on_train_end(self._trainer)
 
-    def on_train_end(self) -> None:
-        """Log the bytes of the whole run."""
-        super().on_train_end()
-        assert self.world is not None
-        log_total(self._trainer, self.world.ledger)
-
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
-        self._checkpoints.resume.teardown()
         if self.world is not None and not self.interrupted:
             self.world.close()
         super().teardown()

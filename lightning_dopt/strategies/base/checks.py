@@ -1,4 +1,4 @@
-"""The start of a fit: equal weights, the engine, and checks before the first step."""
+"""Checks before the first step: ranks are configured alike, and the plan suits optimizers, schedulers and callbacks."""
 
 from __future__ import annotations
 
@@ -10,33 +10,17 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_dopt._units import as_bytes
 from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
-from lightning_dopt.comm.world import World
 from lightning_dopt.compress import DGC, GrassRows
 from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_free
-from lightning_dopt.engine import Engine, equal
+from lightning_dopt.engine import Engine
 from lightning_dopt.federated import client_errors
-from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
 from lightning_dopt.schedules import QSR
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.replica.optimizers import OptimizerIndex
-
-COSTLY = 1_000_000
-"""Bytes outside the plan from which a user is told how to avoid them: seconds on a slow link."""
-
-
-def share_start(module: nn.Module) -> None:
-    """Give all ranks rank 0's weights and buffers. Only tensors that differ are sent. Collective, on the default group."""
-    sent = equal.share([*module.parameters(), *module.buffers()], 0)
-    if sent >= COSTLY:
-        rank_zero_info(
-            f"{as_bytes(sent)} of the weights differ between ranks and were sent; with the same seed on all, nothing is"
-        )
 
 
 def refuse_unequal_ranks(options: str, module: nn.Module) -> None:
@@ -86,32 +70,6 @@ def refuse_unequal_names(names: list[str], size: int) -> None:
     for rank, theirs in enumerate(all_names):
         for name in sorted(set(theirs) ^ set(all_names[0])):
             raise ValueError(f"ranks 0 and {rank} train different parameters: {name!r} is trained on one of them only")
-
-
-def make_engine(
-    plan: Plan,
-    module: LightningModule,
-    index: OptimizerIndex,
-    world: World,
-    average_buffers: bool,
-    offload: bool,
-    engine: type[Engine] = Engine,
-) -> Engine:
-    """Create the engine of a module and its optimizers."""
-    saved = set(module.state_dict(keep_vars=True))  # others are constant, such as rotary tables
-    return engine(
-        plan,
-        index.trainable,
-        world,
-        buffers=lambda: {n: b for n, b in module.named_buffers() if n in saved},
-        lr=index.lr,
-        optimizer_state=index.state,
-        optimizers=index.optimizers,
-        gradient_groups=index.groups if index.several else None,
-        sync_buffers=average_buffers,
-        offload=offload,
-        pinned=pinned_parameters(module),
-    )
 
 
 def refuse_unequal_loaders(batches: float, size: int) -> None:

@@ -15,9 +15,9 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.slots import Lane, real, shaped
-from lightning_dopt.strategies.replica.anchor_model import anchor_lanes, has_anchors
-from lightning_dopt.strategies.replica.start import COSTLY
-from lightning_dopt.strategies.replica.weights import LeftWeights, WeightSwap
+from lightning_dopt.strategies.base.anchor_model import anchor_lanes, has_anchors
+from lightning_dopt.strategies.base.start import COSTLY
+from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
 
 
 class ConsensusModel:

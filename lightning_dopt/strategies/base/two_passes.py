@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
 
+from lightning_dopt._patch import patched
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import LightningModule, Trainer
 
@@ -52,14 +53,9 @@ def _unnoticed(module: LightningModule) -> Iterator[None]:
                 buffer.copy_(before)
 
 
-@contextmanager
-def muted(module: LightningModule) -> Iterator[None]:
+def muted(module: LightningModule) -> AbstractContextManager[None]:
     """Within the block, the module logs nothing."""
-    module.log = module.log_dict = _nothing  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        del module.log, module.log_dict
+    return patched(module, log=_nothing, log_dict=_nothing)
 
 
 def _nothing(*args: Any, **kwargs: Any) -> None:

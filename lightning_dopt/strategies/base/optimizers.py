@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -100,11 +101,15 @@ class CopiesOfWeights:
 
     Such an optimizer computes the next weights from its copies. A sync must change them like the weights, or the next step
     undoes the sync. They are found by their values: a state with a distance of at most a tenth of the weights' norm is a copy.
+
+    Args:
+        optimizers: The optimizers of the module.
     """
 
     NEAR = 0.1
 
-    def __init__(self) -> None:
+    def __init__(self, optimizers: list[Optimizer]) -> None:
+        self.optimizers = optimizers
         self._keys: dict[int, list[str]] = {}
 
     def _found(self, optimizer: Optimizer) -> list[str]:
@@ -113,10 +118,10 @@ class CopiesOfWeights:
             far: dict[str, float] = {}
             size = 0.0
             for p, state in optimizer.state.items():
-                size += float(p.detach().abs().square().sum())
+                size += float(_local(p).abs().square().sum())
                 for key, value in state.items():
                     if isinstance(value, Tensor) and value.shape == p.shape and value.dtype.is_floating_point:
-                        apart = value.to(p.device) - p.detach()
+                        apart = _local(value).to(p.device) - _local(p)
                         far[key] = far.get(key, 0.0) + float(apart.abs().square().sum())
             if not size:
                 return []  # not known before the first step
@@ -124,20 +129,26 @@ class CopiesOfWeights:
         return self._keys[id(optimizer)]
 
     @contextmanager
-    def following(self, engine: Engine, index: OptimizerIndex) -> Iterator[None]:
+    def following(self, engine: Engine) -> Iterator[None]:
         """Add changes of the weights by syncs within the block to their copies."""
         syncs = any(s.what.slot == "parameters" for s in engine.plan)
-        held = [(o, key) for o in index.optimizers for key in self._found(o)] if syncs else []
+        held = [(o, key) for o in self.optimizers for key in self._found(o)] if syncs else []
         if not held:
             yield
             return
-        before = {p: p.detach().clone() for o, _ in held for p in o.state}
+        before = {p: _local(p).clone() for o, _ in held for p in o.state}
         yield
         with torch.no_grad():
             for optimizer, key in held:
                 for p, state in optimizer.state.items():
                     if isinstance(state.get(key), Tensor):
-                        state[key].add_((p - before[p]).to(state[key]))
+                        copy = _local(state[key])
+                        copy.add_((_local(p) - before[p]).to(copy))
+
+
+def _local(tensor: Any) -> Tensor:
+    """This rank's part of a tensor that may be sharded."""
+    return tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.detach()
 
 
 def _frozen(optimizer: Optimizer) -> list[Tensor]:

@@ -1,4 +1,4 @@
-"""Options that a strategy does not have, such as misspelt ones."""
+"""Checks of the options that all strategies have, and of those that a strategy lacks, such as misspelt ones."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Any, TypeVar
+
+import torch.distributed as dist
 
 T = TypeVar("T", bound="KnownOptions")
 
@@ -55,3 +57,18 @@ def options_of(cls: type) -> set[str] | None:
         if not base.__module__.startswith("lightning_dopt."):
             return None
     return names
+
+
+def check_backend(owner: str, backends: str | None) -> None:
+    """Refuse a ``process_group_backend`` that this torch does not have.
+
+    Raises:
+        ValueError: it is such a one; lists those that exist.
+    """
+    for backend in backends.split(",") if backends is not None else ():
+        if not dist.is_backend_available(backend.rpartition(":")[2]):
+            known = [b for b in dist.Backend.backend_list if b not in ("undefined", "fake")]
+            here = ", ".join(b for b in known if dist.is_backend_available(b))
+            raise ValueError(
+                f"{owner}(process_group_backend={backends!r}): must be None or of what this torch has: {here}"
+            )

@@ -1,0 +1,150 @@
+"""Base of strategies that let ``DDPStrategy`` start their processes."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable
+from typing import Any, Literal, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_dopt._checks import check_choice
+from lightning_dopt.comm import ProcessGroupWorld, outside
+from lightning_dopt.comm.host import upload
+from lightning_dopt.comm.links import OnLostPeer
+from lightning_dopt.engine import Engine
+from lightning_dopt.lightning import DDPStrategy
+from lightning_dopt.strategies.base.strategy import BaseStrategy
+from lightning_dopt.strategies.processes.survivors import Survivors, warn_of_launcher
+
+T = TypeVar("T")
+
+StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
+
+
+class Collectives(BaseStrategy, DDPStrategy):
+    """``DDPStrategy`` without DDP: it starts the processes and runs Lightning's collectives.
+
+    With ``on_lost_peer="continue"`` collectives run over the surviving ranks, see
+    :class:`~lightning_dopt.strategies.processes.survivors.Survivors`.
+
+    Args:
+        start_method: How Lightning starts the processes.
+        **options: Those of :class:`BaseStrategy`.
+
+    Raises:
+        ValueError: an argument that cannot work.
+    """
+
+    on_lost_peer: OnLostPeer = "end"
+    engine: Engine | None = None
+    world: ProcessGroupWorld | None = None
+
+    def __init__(self, *, start_method: StartMethod, **options: Any) -> None:
+        check_choice(type(self).__name__, "start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
+        super().__init__(start_method=start_method, **options)
+
+    @property
+    def tolerant(self) -> bool:
+        """Whether the run continues without lost ranks, so that Lightning's own communication must, too."""
+        return self.on_lost_peer == "continue"
+
+    @property
+    def _survivors(self) -> Survivors | None:
+        return Survivors(self.world) if self.tolerant and self.world is not None else None
+
+    # ------------------------------------------------------------------ start
+
+    def set_world_ranks(self) -> None:
+        """Refuse to start a notebook's processes as a script. Called when the Trainer is made, before any process starts."""
+        super().set_world_ranks()
+        if self._start_method == "popen" and hasattr(sys, "ps1"):  # as Lightning asks, which would advise another one
+            raise ValueError(
+                f"{type(self).__name__}(start_method='popen'): a notebook cannot be started again as a script; use "
+                "start_method='fork', or a name with '_notebook' behind it, such as strategy='diloco_notebook'"
+            )
+
+    def setup_environment(self) -> None:
+        """Create the process groups: for each ``fit`` or ``validate``, but only once in a process."""
+        if self._start_method == "fork":
+            gc.freeze()  # deleting process groups of the parent here would wait for threads that only the parent has
+        super().setup_environment()
+        if self.tolerant:
+            environment = self.cluster_environment
+            starts = environment is not None and not environment.creates_processes_externally
+            warn_of_launcher(starts and self.num_processes > 1)
+
+    def _waiting_step(self) -> int | None:
+        if self.world is not None and self.world.waiting_step is not None:
+            return self.world.waiting_step
+        return super()._waiting_step()
+
+    def configure_ddp(self) -> None:
+        """Do nothing: the module is not wrapped."""
+
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        """Do nothing: there is no wrapper to prepare."""
+
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Do nothing: there is no wrapper to notify."""
+
+    @property
+    def _step(self) -> int:
+        return self.engine.step + 1 if self.engine is not None else 0
+
+    # ------------------------------------------------------------------ collectives of survivors
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for all ranks that have not failed."""
+        if self._survivors is None or self.interrupted:
+            super().barrier(*args, **kwargs)
+        else:
+            self._survivors.barrier()
+
+    def broadcast(self, obj: T, src: int = 0) -> T:
+        """Send plain data of rank ``src`` to all ranks that have not failed."""
+        if self._survivors is not None:
+            return cast(T, self._survivors.broadcast(obj, src))
+        return super().broadcast(obj, src)
+
+    def gather(self, value: T) -> dict[int, T]:
+        """Return plain data of all ranks that have not failed, by rank. Collective."""
+        return self._survivors.collect(value) if self._survivors is not None else super().gather(value)
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a tensor over all ranks that have not failed, by default to the mean."""
+        if self._survivors is not None:
+            return self._survivors.reduce(tensor, reduce_op) if isinstance(tensor, Tensor) else tensor
+        return super().reduce(tensor, group, reduce_op)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Whether ``decision`` is true on all ranks, or with ``all=False`` on any."""
+        if self._survivors is not None:
+            return self._survivors.any_or_all(decision, all)
+        return super().reduce_boolean_decision(decision, all)
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        """Stack the tensors of all ranks.
+
+        Raises:
+            ValueError: ``sync_grads`` with ``on_lost_peer="continue"``.
+        """
+        if self._survivors is not None:
+            if sync_grads:
+                raise ValueError("all_gather(sync_grads=True): no gradients with on_lost_peer='continue'; use False")
+            return self._survivors.all_gather(tensor)
+        return super().all_gather(tensor, group, sync_grads)
+
+    def _broadcast_stop(self, stop: bool) -> Callable[[], bool]:
+        """Like :meth:`_reduce_stop` for ranks that take different steps: rank 0 decides, and waits for no other rank."""
+        flags = self._flags(stop)
+        if self._survivors is not None:
+            decided = self._survivors.broadcast(flags, 0)
+            return self._acting_on(lambda: decided)
+        values = upload(flags, torch.int64, self.root_device)
+        pending = self._start(values, lambda v: dist.broadcast(v, 0, async_op=True))
+        outside.count_broadcast(values.nbytes, 0)
+        return self._acting_on(lambda: cast("list[int]", pending().tolist()))

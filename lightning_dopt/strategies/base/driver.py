@@ -1,0 +1,218 @@
+"""PlanDriver: runs the engine of a plan between Lightning's hooks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+
+from torch.optim import Optimizer
+
+from lightning_dopt.comm.world import World
+from lightning_dopt.engine import Engine
+from lightning_dopt.layouts import pinned_parameters
+from lightning_dopt.lightning import LightningModule, Trainer
+from lightning_dopt.plan import Plan
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base import checks
+from lightning_dopt.strategies.base.meter import Meter
+from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, OptimizerIndex
+from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.base.two_passes import check_two_passes, second_pass
+
+
+class PlanDriver:
+    """Runs a plan between the replicas of one fit, whatever part of its replica a rank holds.
+
+    A strategy creates it in ``setup``, once the optimizers exist, and calls :meth:`check`. In each step it calls
+    :meth:`before_step`, passes :meth:`wrap` of the closure to the optimizer, and calls :meth:`after_step`. The base class of
+    all strategies calls :meth:`warn`.
+
+    Args:
+        trainer: The Trainer of the fit.
+        make: Creates the engine for this rank's part of the replica; see :func:`make_engine`.
+        clock: Index of the optimizer that defines the step count.
+        step_seconds: See :class:`Meter`.
+        watches: Whether gradient syncs may start during the backward pass that the closure runs. With ``False`` they start
+            after the closure, or from a call of :meth:`watch_gradients` on.
+
+    Raises:
+        ValueError: optimizers that no plan can work with.
+    """
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        make: Callable[[OptimizerIndex], Engine],
+        clock: int = 0,
+        step_seconds: float | None = None,
+        watches: bool = True,
+    ) -> None:
+        self.trainer, self.module = trainer, trainer.lightning_module
+        self._make, self._clock, self._watches = make, clock, watches
+        self._precision = trainer.precision_plugin
+        self._stepping: int | None = None  # the optimizer that the gradients in progress are for
+        self._silent = False
+        self._connect()
+        self.meter = Meter(trainer, self.engine.world, step_seconds)
+
+    def _connect(self) -> None:
+        inner = [_private.unwrap_optimizer(o) for o in self.trainer.optimizers]
+        self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
+        self.engine: Engine = self._make(self.index)
+        self.copies = CopiesOfWeights(inner)
+        self.idle: bool = self.engine.half.idle and self.engine.world.clock is None
+        """Whether there is nothing to do between the backward pass and the optimizer's update."""
+
+    def reconnect(self) -> None:
+        """Replace the engine by one for the module's present weights and trainable parameters."""
+        self.engine.close()
+        self._connect()
+
+    # ------------------------------------------------------------------ checks
+
+    def check(self) -> None:
+        """Refuse optimizers, schedulers and options that do not suit the plan. Call it before optimizers are restored.
+
+        Raises:
+            ValueError: there is one, with what to change.
+        """
+        plan = self.engine.plan  # a resumed run keeps the plan that it began with
+        checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
+        check_two_passes(self.engine, self.module, self.trainer)
+        checks.check_training(plan, self.index.optimizers, self.trainer)
+
+    def warn(self) -> None:
+        """Warn at the start of training if the run is known to be too short for the plan."""
+        steps = self.trainer.estimated_stepping_batches
+        known = steps > 0 and self.module.automatic_optimization
+        self._silent = checks.warn_of_silence(self.engine, steps if known else math.inf, self.engine.world.size)
+        warn_of_few_rounds(self.engine.plan, self.trainer)
+
+    def never_warn(self) -> None:
+        """Give no warning at the end of a run without any exchange."""
+        self._silent = True
+
+    # ------------------------------------------------------------------ the step
+
+    def position(self, optimizer: Optimizer) -> int:
+        """Return the index of an optimizer, also of one that Lightning has wrapped."""
+        return self.index.position(_private.unwrap_optimizer(optimizer))
+
+    def before_step(self) -> None:
+        """Run the syncs that come before the forward pass."""
+        self.meter.computed()
+        if not self.engine.rests:
+            self.engine.run(self.engine.before_step())
+
+    def wrap(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
+        """Return a closure that also synchronizes the gradients of an optimizer.
+
+        Raises:
+            ValueError: manual optimization steps twice where the plan needs a forward pass in between.
+        """
+        engine, position = self.engine, self.position(optimizer)
+        if position == self.index.clock and not self.module.automatic_optimization and not engine.begun:
+            raise ValueError(
+                "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
+            )
+        if self.idle:
+            return closure
+
+        def closure_and_sync() -> Any:
+            self._stepping = position
+            if self._watches:
+                self.watch_gradients()
+            out = closure()
+            if engine.passes == 2:
+                second_pass(engine, closure, self.module, self._group(position))
+            self._sync_gradients()  # unless the backward pass has: there were two, or none within the closure
+            return out
+
+        return closure_and_sync
+
+    def watch_gradients(self) -> None:
+        """Let gradient syncs start during the next backward pass, if an optimizer steps after it."""
+        if self._stepping is not None and self._loss_scale() is None:
+            self.engine.watch_gradients(self._group(self._stepping))
+
+    def after_backward(self) -> None:
+        """Synchronize now, if an optimizer steps after this backward pass, so that hooks see mean gradients."""
+        if self.engine.passes == 1:
+            self._sync_gradients()
+
+    def _sync_gradients(self) -> None:
+        position, self._stepping = self._stepping, None
+        if position is None:
+            return
+        if position == self.index.clock:
+            self.meter.computed_gradients()
+        else:
+            self.meter.computed()
+        self.engine.run(self.engine.on_gradients(self._loss_scale(), self._group(position)))
+
+    def _group(self, position: int) -> int:
+        return position if self.index.several else 0
+
+    def _loss_scale(self) -> float | None:
+        scaler = getattr(self._precision, "scaler", None)
+        return float(scaler.get_scale()) if scaler is not None and scaler.is_enabled() else None
+
+    def is_clock(self, optimizer: Optimizer) -> bool:
+        """Whether the steps of an optimizer are those that the plan counts."""
+        return self.position(optimizer) == self.index.clock
+
+    def after_step(self) -> bool:
+        """Run the syncs that are due after a step of the clock optimizer.
+
+        Returns:
+            Whether they may have changed the weights.
+        """
+        engine = self.engine
+        self.meter.computed()
+        if engine.rests:
+            engine.count()
+            return False
+        with self.copies.following(engine) if engine.communicates() else nullcontext():
+            engine.run(engine.after_step())
+        return True
+
+    # ------------------------------------------------------------------ the end
+
+    def finish(self) -> None:
+        """Complete the plan at the end of training. Collective."""
+        engine = self.engine
+        if engine.step and not self._silent:
+            checks.warn_of_silence(engine, engine.step, engine.world.size)
+        engine.run(engine.finish())
+
+    def close(self) -> None:
+        """Release the engine, also after an error. Not collective."""
+        self.engine.close()
+
+
+def make_engine(
+    plan: Plan,
+    module: LightningModule,
+    index: OptimizerIndex,
+    world: World,
+    average_buffers: bool,
+    offload: bool,
+    engine: type[Engine] = Engine,
+) -> Engine:
+    """Create the engine of a module and its optimizers."""
+    saved = set(module.state_dict(keep_vars=True))  # others are constant, such as rotary tables
+    return engine(
+        plan,
+        index.trainable,
+        world,
+        buffers=lambda: {n: b for n, b in module.named_buffers() if n in saved},
+        lr=index.lr,
+        optimizer_state=index.state,
+        optimizers=index.optimizers,
+        gradient_groups=index.groups if index.several else None,
+        sync_buffers=average_buffers,
+        offload=offload,
+        pinned=pinned_parameters(module),
+    )

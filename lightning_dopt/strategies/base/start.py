@@ -1,0 +1,21 @@
+"""Equal weights on all ranks at the start of a fit."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from lightning_dopt._units import as_bytes
+from lightning_dopt.engine import equal
+from lightning_dopt.lightning import rank_zero_info
+
+COSTLY = 1_000_000
+"""Bytes outside the plan from which a user is told how to avoid them: seconds on a slow link."""
+
+
+def share_start(module: nn.Module) -> None:
+    """Give all ranks rank 0's weights and buffers. Only tensors that differ are sent. Collective, on the default group."""
+    sent = equal.share([*module.parameters(), *module.buffers()], 0)
+    if sent >= COSTLY:
+        rank_zero_info(
+            f"{as_bytes(sent)} of the weights differ between ranks and were sent; with the same seed on all, nothing is"
+        )

@@ -1,0 +1,274 @@
+"""BaseStrategy: options, collectives, the agreement to stop, the ledger and checkpoints of every strategy."""
+
+from __future__ import annotations
+
+import time
+from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_dopt._checks import check_duration
+from lightning_dopt.comm import groups, outside, plain
+from lightning_dopt.comm.contributors import default_store
+from lightning_dopt.comm.host import upload
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.comm.waits import Waiting
+from lightning_dopt.lightning import TrainerFn, TrainerStatus
+from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
+from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.meter import log_total
+from lightning_dopt.strategies.base.options import KnownOptions, check_backend
+from lightning_dopt.strategies.processes import failure
+from lightning_dopt.strategies.processes.devices import OnDevice
+from lightning_dopt.strategies.processes.hangs import Hangs
+from lightning_dopt.strategies.processes.stop_signal import StopSignal
+from lightning_dopt.strategies.processes.watch import Watch
+from lightning_dopt.strategies.resume.rank_files import RankFiles
+from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
+
+T = TypeVar("T")
+
+
+class BaseStrategy(KnownOptions, RankFiles, OnDevice, WritesWholeFiles):
+    """Base of all strategies. It stands before ``DDPStrategy`` or ``ModelParallelStrategy`` among the base classes.
+
+    Ranks watch each other during a fit, so that a collective that fails raises a :class:`SyncError` with the missing rank in one
+    line. A derived class lays the model out in ``setup``. For a fit it then calls :meth:`_new_ledger`, sets :attr:`driver` if a
+    plan runs between replicas, and sets ``_signal``, usually with :meth:`_reduce_stop`.
+
+    Args:
+        timeout: How long a rank waits for others before it raises an error; a number means seconds.
+        process_group_backend: ``"gloo"``, ``"nccl"``, or others that torch has, also one per device (``"cpu:gloo,cuda:nccl"``);
+            ``None`` picks by device.
+        **options: Those of Lightning's strategy: ``accelerator``, ``parallel_devices``, ``cluster_environment``,
+            ``checkpoint_io`` and ``precision_plugin``, which the Trainer otherwise chooses.
+
+    Raises:
+        ValueError: an argument that cannot work.
+    """
+
+    driver: PlanDriver | None = None
+    """Runs the plan between replicas during a fit; ``None`` without a plan."""
+    _watch: Watch | None = None
+    _signal: StopSignal | None = None
+
+    def __init__(self, *, timeout: timedelta | float, process_group_backend: str | None, **options: Any) -> None:
+        name = type(self).__name__
+        self.timeout = check_duration(name, "timeout", timeout)
+        check_backend(name, process_group_backend)
+        self.ledger = Ledger()
+        """The bytes that this rank has sent in the present or the last fit."""
+        super().__init__(timeout=self.timeout, process_group_backend=process_group_backend, **options)  # type: ignore[call-arg]
+
+    @property
+    @abstractmethod
+    def _step(self) -> int:
+        """The optimizer step, for errors."""
+
+    @property
+    def _trainer(self) -> Any:
+        assert self.lightning_module is not None
+        return self.lightning_module.trainer
+
+    @property
+    def tolerant(self) -> bool:
+        """Whether the run continues without lost ranks, so that Lightning's own communication must, too."""
+        return False
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the run has failed, so that other ranks may no longer answer."""
+        trainer = getattr(self.lightning_module, "_trainer", None)
+        failed = trainer is not None and trainer.state.status == TrainerStatus.INTERRUPTED
+        return failed and not self._stopped_together
+
+    @property
+    def _stopped_together(self) -> bool:
+        """Whether all ranks have agreed to stop after the same step, so that they can still communicate."""
+        return self._signal is not None and self._signal.agreed
+
+    # ------------------------------------------------------------------ start
+
+    def setup_environment(self) -> None:
+        """Create the process groups, and watch the other ranks if this is a fit.
+
+        Raises:
+            SyncError: not all processes came within ``timeout``.
+        """
+        failure.warn_of_stale_addresses()
+        with failure.rendezvous(self, self.timeout):
+            super().setup_environment()
+            self._make_groups()
+        if self._trainer.state.fn != TrainerFn.FITTING:
+            return
+        outside.begin()
+        self._watch = Watch(
+            default_store(), self.global_rank, self.world_size, tolerant=self.tolerant, waiting_step=self._waiting_step
+        )
+        self._watch.start()
+        if self.root_device.type != "cpu" and groups.device_backend() is not None:
+            self.report_hangs(groups.patience(self.timeout))  # at the timeout NCCL ends the process, and names no rank
+
+    def _make_groups(self) -> None:
+        """Create further process groups, unless they exist."""
+
+    def _new_ledger(self) -> Ledger:
+        """Start to count the bytes of a fit."""
+        self.ledger = Ledger(outside=outside.tally())
+        return self.ledger
+
+    def on_train_start(self) -> None:
+        """Refuse unequal numbers of batches, warn of a run that is too short for the plan, and restore random states."""
+        super().on_train_start()
+        with self._answers("comparison of loaders"):
+            refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
+        self._start_training()
+        self._warn_at_start()
+        self._checkpoints.resume.on_train_start(self._trainer)
+
+    def _start_training(self) -> None:
+        """Follow what checkpoints and the user's hooks have done to the module since ``setup``. Collective."""
+
+    def _warn_at_start(self) -> None:
+        if self.driver is not None:
+            self.driver.warn()
+
+    # ------------------------------------------------------------------ collectives
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for all ranks, except in a failed run, where some may have ended."""
+        if not self.interrupted:
+            with self._answers(f"barrier {args[0]!r}" if args else "barrier"):
+                super().barrier(*args, **kwargs)  # type: ignore[safe-super]
+
+    def broadcast(self, obj: T, src: int = 0) -> T:
+        """Send an object of rank ``src`` to all ranks.
+
+        Raises:
+            TypeError: it is not plain data, see :mod:`lightning_dopt.comm.plain`.
+        """
+        with self._answers("broadcast"):
+            return plain.broadcast(obj, src) if dist.is_initialized() else obj
+
+    def gather(self, value: T) -> dict[int, T]:
+        """Return plain data of all ranks, by rank. Collective."""
+        with self._answers("agreement on a checkpoint"):
+            return dict(enumerate(plain.all_gather(value))) if dist.is_initialized() else {self.global_rank: value}
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
+        if isinstance(tensor, Tensor) and dist.is_initialized():
+            outside.count_all_reduce(tensor.nbytes, group)
+        with self._answers("reduction of a metric"):
+            return super().reduce(tensor, group, reduce_op)
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        """Stack the tensors of all ranks."""
+        if dist.is_initialized():
+            outside.count_all_gather(tensor.nbytes, group)
+        with self._answers("all_gather"):
+            return super().all_gather(tensor, group, sync_grads)
+
+    # ------------------------------------------------------------------ agreement to stop
+
+    def _flags(self, stop: bool) -> list[int]:
+        """Whether this rank stops, and whether SLURM has warned it of the time limit."""
+        return [int(stop), int(self._signal is not None and self._signal.requeues)]
+
+    def _reduce_stop(self, stop: bool) -> Callable[[], bool]:
+        """Start to exchange whether any rank stops, or was warned of the time limit. Collective.
+
+        Returns:
+            A function that waits for the exchange, saves after a warning, and returns whether to stop. The ledger counts the
+            wait under ``"stop"``.
+        """
+        pending = self._reduce_max(upload(self._flags(stop), torch.int64, self.root_device))
+        return self._acting_on(lambda: cast("list[int]", pending().tolist()))
+
+    def _acting_on(self, received: Callable[[], list[int]]) -> Callable[[], bool]:
+        def wait() -> bool:
+            stops, save = received()
+            if save and self._signal is not None:
+                self._signal.requeue()
+            return bool(stops)
+
+        return wait
+
+    def _reduce_max(self, values: Tensor) -> Callable[[], Tensor]:
+        """Start an all-reduce of the maximum, in place. Returns a function that waits for it and returns the values."""
+        outside.count_all_reduce(values.nbytes)
+        return self._start(values, lambda v: dist.all_reduce(v, dist.ReduceOp.MAX, async_op=True))
+
+    def _start(self, values: Tensor, collective: Callable[[Tensor], Any]) -> Callable[[], Tensor]:
+        with self._answers("agreement between steps"):
+            work = collective(values)
+
+        def wait() -> Tensor:
+            began = time.perf_counter()
+            with self._answers("agreement between steps"):
+                if values.is_cpu:
+                    work.wait()
+                else:  # the values are read next, which would block without a timeout
+                    groups.complete(work, self.timeout)
+            self.ledger.stalled("stop", time.perf_counter() - began)
+            return values
+
+        return wait
+
+    # ------------------------------------------------------------------ failure and end
+
+    def _answers(self, where: str) -> AbstractContextManager[None]:
+        """Within the block, errors of communication outside the plan name the missing rank."""
+        return failure.answers(where, self.global_rank, self._step, self._watch)
+
+    def report_hangs(self, after: float) -> None:
+        """Print which rank the others wait for, once they have waited ``after`` seconds. Ends with ``fit``."""
+        if self._watch is not None and self._watch.store is not None:
+            self._watch.on_poll = Hangs(self._watch, self._waiting, after).check
+
+    def _diagnose(self, label: str, step: int) -> str:
+        """Say who is missing after communication has failed, or nothing if that is not known."""
+        return self._watch.diagnose(label, step) if self._watch is not None else ""
+
+    def _waiting(self) -> Waiting | None:
+        """The message of the plan that this rank or its device waits for."""
+        return self.ledger.waits.oldest()
+
+    def _waiting_step(self) -> int | None:
+        """The optimizer step of that message."""
+        waiting = self._waiting()
+        return waiting.step if waiting is not None else None
+
+    def on_exception(self, exception: BaseException) -> None:
+        """Note the error for other ranks, unless all have agreed to stop."""
+        if self._watch is not None and not (self._signal is not None and self._signal.agreed):
+            self._watch.failed(exception, self._step)
+        super().on_exception(exception)
+
+    def on_train_end(self) -> None:
+        """Log the bytes of the whole run."""
+        super().on_train_end()
+        log_total(self._trainer, self.ledger)
+
+    def _end_watch(self) -> None:
+        """Stop watching and handling signals."""
+        if self._watch is not None:
+            self._watch.stop()
+        signal, self._signal = self._signal, None
+        if signal is not None:
+            signal.undo()
+
+    def teardown(self) -> None:
+        """Release what belongs to this fit, without waiting for other ranks."""
+        driver, self.driver = self.driver, None
+        if driver is not None:
+            driver.close()
+        self._checkpoints.resume.teardown()
+        self._end_watch()
+        super().teardown()
