@@ -19,7 +19,7 @@ from lightning_dopt.callbacks import CommHealth
 from lightning_dopt.callbacks.health_report import metrics, table
 from lightning_dopt.callbacks.stragglers import Lasting, Slow, slow_links, slow_ranks
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.strategies.processes import watched
+from lightning_dopt.strategies.base import strategy as base
 from lightning_dopt.strategies.processes.hangs import Hangs, describe
 from lightning_dopt.strategies.processes.watch import Watch
 from lightning_dopt.strategies.replica.batch_times import Times
@@ -207,7 +207,7 @@ class Sleeper(Regressor):
 
 def test_a_slow_rank_a_slow_link_and_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     """First messages between ranks 0 and 1 are late, and rank 2 sleeps in step 33. Then it sleeps in every step."""
-    monkeypatch.setattr(watched, "Watch", partial(Watch, poll=0.1))
+    monkeypatch.setattr(base, "Watch", partial(Watch, poll=0.1))
     row = FromAdjacency([[1], [0, 2], [1]])
 
     def job(rank: int) -> tuple[list[Slow], list[Slow], list[str], str, dict[str, float]]:

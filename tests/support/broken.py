@@ -18,7 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_dopt.strategies.processes import watched
+from lightning_dopt.strategies.base import strategy as base
 from lightning_dopt.strategies.processes.watch import Watch
 from tests.support.trainer_tools import Regressor, quiet
 
@@ -138,7 +138,7 @@ def _serve(job: Callable[[int], Any], rank: int, environment: dict[str, str], fo
     sys.stdout = sys.stderr = error
     os.environ.update(environment)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # pytest's parallel workers ignore it
-    watched.Watch = partial(Watch, grace=4.0, poll=0.2, patience=2.0)  # type: ignore[misc, assignment]
+    base.Watch = partial(Watch, grace=4.0, poll=0.2, patience=2.0)  # type: ignore[misc, assignment]
     quiet()
     job(rank)
 
