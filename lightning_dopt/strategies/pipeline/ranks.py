@@ -79,14 +79,15 @@ class PipelineRanks(Collectives):
         Raises:
             ValueError: the loader keeps its own position.
         """
-        loader = super().process_dataloader(dataloader)
         trainer = self._trainer
         if self.probability is None or trainer.state.fn != TrainerFn.FITTING or not trainer.training:
-            return loader
-        if is_stateful(loader):
-            raise ValueError(f"Clapping: {type(loader).__name__} keeps its own position; use an ordinary DataLoader")
-        self._lazy = LazyBatches(loader, self.probability, self.seed, lambda: trainer.current_epoch)
-        return self._lazy
+            return super().process_dataloader(dataloader)
+        if is_stateful(dataloader):
+            raise ValueError(
+                f"Clapping: {type(dataloader).__name__} keeps its own position; use an ordinary DataLoader"
+            )
+        self._lazy = LazyBatches(dataloader, self.probability, self.seed, lambda: trainer.current_epoch)
+        return super().process_dataloader(self._lazy)
 
     def _make_groups(self) -> None:
         if self._islands is None:
