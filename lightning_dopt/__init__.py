@@ -72,9 +72,9 @@ from lightning_dopt.topology import (
     Tree,
 )
 from lightning_dopt.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
+from lightning_dopt_command import __version__ as __version__
 
-__version__ = "0.1.0"
-
+# isort: split
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
     AsyncLocalStrategy,

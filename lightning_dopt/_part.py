@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from abc import ABC
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from lightning_dopt import _names
 from lightning_dopt._checks import did_you_mean, find
 
 P = TypeVar("P", bound="Part")
@@ -75,26 +75,19 @@ def as_part(
     """
     if isinstance(value, kind):
         return value
-    makers: Mapping[str, Callable[..., P]] = classes_of(kind) if known is None else known
+    makers: Mapping[str, Callable[..., P]] = _names.known(kind) if known is None else known
     make = find(value, makers) if isinstance(value, str) else None
     make = make or next((maker for maker in makers.values() if maker is value), None)
     if make is None and isinstance(value, str):
         raise ValueError(f"{owner}({option}={value!r}): {did_you_mean(value, makers)}")
     if make is None:
-        example = next(name for name, maker in makers.items() if not _needed(maker))
-        raise ValueError(f"{owner}({option}={value!r}): must be a {kind.__name__}, such as {example}() or {example!r}")
+        name, maker = next((name, maker) for name, maker in makers.items() if not _needed(maker))
+        raise ValueError(
+            f"{owner}({option}={value!r}): must be a {kind.__name__}, such as {maker.__name__}() or {name!r}"
+        )
     if needed := _needed(make):
         raise ValueError(f"{owner}({option}={make.__name__!r}): needs arguments, {make.__name__}({needed[0]}=...)")
     return make()
-
-
-def classes_of(kind: type[P]) -> dict[str, type[P]]:
-    """Return all concrete subclasses of ``kind``, by name. If two have the same name, the first one defined is used."""
-    ready = not (inspect.isabstract(kind) or ABC in kind.__bases__ or kind.__name__.startswith("_"))
-    found = {kind.__name__: kind} if ready else {}
-    for cls in kind.__subclasses__():
-        found |= {name: inner for name, inner in classes_of(cls).items() if name not in found}
-    return found
 
 
 def _needed(make: Callable[..., object]) -> list[str]:

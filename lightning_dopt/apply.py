@@ -11,6 +11,8 @@ from torch import Tensor
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt._part import Part
 
+__all__ = ["Apply", "Blocking", "Delay", "Lerp", "Merge", "OneRound", "Rebase", "Replace"]
+
 
 class Merge(Part, ABC):
     """Rule to merge a result into the live tensor."""

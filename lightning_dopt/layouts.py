@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+__all__ = ["Places", "conform_states", "overlapping", "pinned_parameters"]
+
 
 class Places:
     """Moves tensors between their slots and the places that the user gave them.

@@ -8,6 +8,8 @@ from math import floor
 from lightning_dopt._checks import check_flag, check_int
 from lightning_dopt._part import Part
 
+__all__ = ["ROUNDING", "LocalSteps", "Turns"]
+
 ROUNDING = 1e-6  # speeds are measured: an H that misses an integer by rounding is that integer
 
 

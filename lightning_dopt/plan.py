@@ -28,6 +28,8 @@ from lightning_dopt.topology.base import Topology
 from lightning_dopt.transport import Transport, is_plain, may_relay, sums
 from lightning_dopt.what import Parameters, What, what_of
 
+__all__ = ["OnNonfinite", "Plan", "Signal", "Sync", "check_partial", "is_exact"]
+
 Signal = Literal["value", "delta"]
 OnNonfinite = Literal["auto", "raise", "skip", "ignore"]
 P = TypeVar("P", bound=Part)

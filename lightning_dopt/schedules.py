@@ -9,6 +9,8 @@ from lightning_dopt._checks import check_float, check_int
 from lightning_dopt._part import Part
 from lightning_dopt._random import uniform
 
+__all__ = ["QSR", "After", "AtEnd", "Bernoulli", "ByBytes", "Drifted", "Either", "Every", "Until", "When"]
+
 
 class When(Part, ABC):
     """A schedule over optimizer steps.

@@ -19,6 +19,8 @@ from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.pace import LocalSteps, Turns
 from lightning_dopt.plan import Plan
 
+__all__ = ["Replica", "Simulation"]
+
 Replica = dict[str, Tensor]
 
 

@@ -14,6 +14,21 @@ from torch import Tensor
 
 from lightning_dopt.layouts import Places, overlapping
 
+__all__ = [
+    "FIRST_BUCKET",
+    "Field",
+    "FlatBuffers",
+    "FlatGradients",
+    "FlatTensors",
+    "Lane",
+    "buckets",
+    "distinct",
+    "gathered",
+    "real",
+    "shaped",
+    "tracker_lane",
+]
+
 P = ParamSpec("P")
 T = TypeVar("T")
 

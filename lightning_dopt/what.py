@@ -9,6 +9,21 @@ from typing import Literal
 from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt._part import Part
 
+__all__ = [
+    "Buffers",
+    "Fragment",
+    "Gradients",
+    "OptimizerState",
+    "Parameters",
+    "Pattern",
+    "Reference",
+    "Tracker",
+    "What",
+    "fragments",
+    "matches",
+    "what_of",
+]
+
 
 class What(Part):
     """A selection of tensors: a slot, such as parameters or gradients, and a pattern on names."""

@@ -8,12 +8,13 @@ from collections.abc import Callable, Mapping, Sequence
 import docstring_parser
 
 from lightning_dopt import plans
+from lightning_dopt._docstrings import plain
 from lightning_dopt._units import as_bytes, model_size
+from lightning_dopt.cli import listing
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.comm import Link
 from lightning_dopt.forecast import Forecast, forecast
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt_command import listing
 
 
 def describe(arguments: Sequence[str]) -> str:
@@ -54,7 +55,7 @@ def _options(function: Callable[..., Plan], arguments: Mapping[str, object]) -> 
         return ["no options"]
     lines = [f"  {'option':<16} {'value':<24} {'default':<10} meaning"]
     for name, parameter in signature.items():
-        meaning = listing.plain(cost.get(name, ""))
+        meaning = plain(cost.get(name, ""))
         lines.append(f"  {name:<16} {arguments[name]!r:<24} {parameter.default!r:<10} {meaning}")
     return lines
 

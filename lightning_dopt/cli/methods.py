@@ -13,11 +13,11 @@ from torch import nn
 from lightning_dopt import plans
 from lightning_dopt._checks import did_you_mean, find
 from lightning_dopt._earlier.table import OPTIONS
-from lightning_dopt.cli import names
+from lightning_dopt.cli import listing, names
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.forecast import Shapes, square_layers
 from lightning_dopt.plan import Plan
-from lightning_dopt_command import BadInputError, listing
+from lightning_dopt_command import BadInputError
 
 
 @dataclass(frozen=True)

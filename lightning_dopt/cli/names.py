@@ -12,17 +12,15 @@ from typing import Any
 from jsonargparse import get_loader, set_loader
 from yaml import YAMLError
 
-from lightning_dopt import plans, strategies
+from lightning_dopt import _names, plans, strategies
 from lightning_dopt._checks import did_you_mean, find
-from lightning_dopt._part import Part, classes_of
+from lightning_dopt._part import Part
 from lightning_dopt.apply import Apply, Merge
 from lightning_dopt.combine import Combine
-from lightning_dopt.compress import registry as codecs
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.lightning import StrategyRegistry
 from lightning_dopt.outer import Outer
 from lightning_dopt.schedules import When
-from lightning_dopt.topology import registry as graphs
 from lightning_dopt.topology.base import Topology
 from lightning_dopt_command import LIGHTNING, BadInputError
 
@@ -122,10 +120,7 @@ def _known(key: str) -> Mapping[str, Callable[..., Any]]:
         return plans.published()
     if key == "strategy":
         return _strategies()
-    registries: dict[str, Mapping[str, type[Part]]] = {"codec": codecs.classes(), "topology": graphs.classes()}
-    listed = dict(registries.get(key, {}))
-    classes = classes_of(_KINDS[key]) if key in _KINDS else {}
-    return listed | {name: cls for name, cls in classes.items() if cls not in listed.values()}
+    return _names.known(_KINDS[key]) if key in _KINDS else {}
 
 
 def _strategies() -> dict[str, Callable[..., Any]]:

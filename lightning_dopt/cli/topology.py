@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from lightning_dopt import topology
+from lightning_dopt._docstrings import plain
 from lightning_dopt.cli.methods import chosen, grouped
 from lightning_dopt.cli.parsers import OneLine, count, one_line
 from lightning_dopt.topology import NodeRule, Topology
 from lightning_dopt.topology.registry import classes
-from lightning_dopt_command import BadInputError, listing
+from lightning_dopt_command import BadInputError
 
 _LAMBDA = "'uniform', 'degree' (the number of neighbors), or one number per rank, 'a,b,...' or in a file"
 _MOST = 4096
@@ -43,7 +44,7 @@ def show_topology(arguments: Sequence[str]) -> str:
 
 
 def _title(cls: Callable[..., object]) -> str:
-    return listing.plain(cls.__doc__ or "")
+    return plain(cls.__doc__ or "")
 
 
 def _weighted(graph: Topology, n: int, spec: str, rule: NodeRule) -> str:

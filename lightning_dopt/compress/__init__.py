@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.budget import Budget, ByteBudget, KeepEnergy, LGreCo
 from lightning_dopt.compress.compose import Compose
@@ -70,6 +71,7 @@ __all__ = [
     "ErrorFeedback",
     "Factors",
     "FedZip",
+    "FlatCompressor",
     "GaussianNoise",
     "GrassRows",
     "Identity",
@@ -89,7 +91,9 @@ __all__ = [
     "TernGrad",
     "Threshold",
     "TopK",
+    "as_bytes",
     "as_compressor",
     "by_name",
     "names",
+    "section",
 ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lightning_dopt import _names
 from lightning_dopt._checks import did_you_mean, find
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.budget import ByteBudget, KeepEnergy, LGreCo
@@ -86,6 +87,7 @@ _CLASSES: dict[str, type[Codec]] = {
     "direct": Direct,
     "averaged": Averaged,
 }
+_names.register(_CLASSES)
 
 
 def classes() -> dict[str, type[Codec]]:
@@ -102,14 +104,15 @@ def by_name(name: str, **arguments: Compressor | float | bool) -> Codec:
     """Create the compressor or memory called ``name``.
 
     Args:
-        name: in snake case (``"top_k"``) or the class name (``"TopK"``).
+        name: in snake case (``"top_k"``) or the class name (``"TopK"``), also of a custom codec.
         **arguments: arguments of its constructor, such as ``ratio=0.01``.
 
     Raises:
         ValueError: an unknown name; the message suggests a similar one, or lists all.
         TypeError: unknown or missing arguments.
     """
-    make: Callable[..., Codec] | None = find(name, _CLASSES)
+    known = _names.known(Codec)
+    make: Callable[..., Codec] | None = find(name, known)
     if make is None:
-        raise ValueError(f"by_name(name={name!r}): {did_you_mean(name, _CLASSES)}")
+        raise ValueError(f"by_name(name={name!r}): {did_you_mean(name, known)}")
     return make(**arguments)

@@ -55,8 +55,7 @@ from lightning_dopt.plans.sparseloco import sparseloco
 from lightning_dopt.plans.streaming_diloco import streaming_diloco
 from lightning_dopt.plans.weighted_gossip import weighted_gossip
 
-__all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
-    # local steps, then an average
+__all__ = [  # noqa: RUF022  (by family, see FAMILIES)
     "slow_link",
     "diloco",
     "lo_fi",
@@ -79,7 +78,6 @@ __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     "mt_dao",
     "savic",
     "single_merge",
-    # compressed gradients in every step
     "compressed_ddp",
     "l_greco",
     "powersgd",
@@ -94,13 +92,11 @@ __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     "econtrol",
     "diana",
     "masha",
-    # optimizers with small messages in every step
     "efficient_adam",
     "distributed_lion",
     "demo",
     "one_bit_adam",
     "dion",
-    # gossip: averages with neighbors
     "gossip",
     "dmsgd",
     "decentlam",
@@ -110,12 +106,10 @@ __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     "weighted_gossip",
     "dfedsam",
     "dprox_sgt",
-    # gossip with compressed messages
     "choco_sgd",
     "deep_squeeze",
     "moniqua",
     "beer",
-    # gossip that is exact for heterogeneous data
     "gradient_tracking",
     "diging",
     "push_diging",
@@ -124,10 +118,8 @@ __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     "d2",
     "extra",
     "robust_tracking",
-    # gossip on the Stiefel manifold
     "drcgd",
     "riemannian_tracking",
-    # federated learning
     "fedavg",
     "fedadagrad",
     "fedadam",
@@ -144,11 +136,23 @@ __all__ = [  # noqa: RUF022  (by family; `dopt list` prints these headings)
     "fedce",
     "fsgld",
     "local_gda",
-    # parts of the model only
     "apfl",
     "cellm",
     "fish_mask",
 ]
+
+FAMILIES = {
+    "slow_link": "local steps, then an average",
+    "compressed_ddp": "compressed gradients in every step",
+    "efficient_adam": "optimizers with small messages in every step",
+    "gossip": "gossip: averages with neighbors",
+    "choco_sgd": "gossip with compressed messages",
+    "gradient_tracking": "gossip that is exact for heterogeneous data",
+    "drcgd": "gossip on the Stiefel manifold",
+    "fedavg": "federated learning",
+    "apfl": "parts of the model only",
+}
+"""The headings of ``dopt list``, by the method of ``__all__`` with which each family begins."""
 
 
 def published() -> dict[str, Callable[..., Plan]]:

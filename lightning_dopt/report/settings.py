@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from lightning_dopt_command.listing import plain
+from lightning_dopt._docstrings import plain
 
 PACKAGE = "lightning_dopt"
 

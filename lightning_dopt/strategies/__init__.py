@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from lightning_dopt.lightning import PACKAGE, StrategyRegistry
 from lightning_dopt.sharded import ShardCodecs, qsdp, zeropp
-from lightning_dopt.strategies import named
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
 from lightning_dopt.strategies.bilevel import BilevelStrategy, DSOBAStrategy, SparkleStrategy
@@ -68,48 +69,87 @@ def _codecs(codecs: ShardCodecs) -> dict[str, Any]:
     return {"weights": codecs.weights, "gradients": codecs.gradients}
 
 
-NAMES: dict[str, type[ReplicaStrategy]] = {"slow_link": SlowLinkStrategy, **named.NAMES}
+@dataclass(frozen=True)
+class _Entry:
+    """The meaning of a name in ``Trainer(strategy=...)``."""
+
+    cls: type[Any]
+    description: str | None = None
+    """Its line in ``dopt list``; ``None`` if it trains with the method of the same name, which is listed."""
+    preset: Mapping[str, Any] = field(default_factory=dict)
+    """Arguments that the name sets."""
+    notebook: bool = True
+    """Whether the name also exists with the suffix ``_notebook``, which forks its ranks."""
+
+
+_TABLE = {
+    "slow_link": _Entry(SlowLinkStrategy),
+    "local_sgd": _Entry(LocalSGDStrategy),
+    "diloco": _Entry(DiLoCoStrategy),
+    "gossip": _Entry(GossipStrategy),
+    "compressed_ddp": _Entry(CompressedDDPStrategy),
+    "lo_fi": _Entry(LoFiStrategy),
+    "efficient_adam": _Entry(EfficientAdamStrategy),
+    "distributed_lion": _Entry(DistributedLionStrategy),
+    "demo": _Entry(DeMoStrategy),
+    "one_bit_adam": _Entry(OneBitAdamStrategy),
+    "dion": _Entry(DionStrategy),
+    "planned": _Entry(PlannedStrategy, "measures links and steps, and trains with the method that fits them"),
+    "async_gossip": _Entry(
+        AsyncGossipStrategy, "pairs of ranks average in the background while each trains at its own speed"
+    ),
+    "a2cid2": _Entry(
+        AsyncGossipStrategy,
+        "async_gossip with momentum, for rings and other badly connected topologies (A2CiD2)",
+        {"momentum": "acid"},
+    ),
+    "dadao": _Entry(
+        AsyncGossipStrategy,
+        "async_gossip for convex losses with weight decay: exact on non-IID data (DADAO)",
+        {"momentum": "dadao"},
+    ),
+    "dsoba": _Entry(
+        DSOBAStrategy, "bilevel: gossip for lower, auxiliary and upper variables of a BilevelModule (D-SOBA)"
+    ),
+    "sparkle": _Entry(
+        SparkleStrategy, "bilevel: a separate correction for each variable, exact diffusion by default (SPARKLE)"
+    ),
+    "async_local": _Entry(
+        AsyncLocalStrategy, "local steps at every rank's own speed, pushed to a hub that answers at once"
+    ),
+    "elastic_diloco": _Entry(
+        ElasticDiLoCoStrategy,
+        "DiLoCo with workers that may fail, leave and join during the run; started by dopt workers",
+        notebook=False,
+    ),
+    "zeroth_order": _Entry(
+        ZerothOrderStrategy,
+        "fine-tuning with forward passes only: a byte for each rank and step, in the memory of inference",
+    ),
+    "pipeline": _Entry(
+        PipelineStrategy, "one model in stages over the ranks; its arguments choose schedule, cuts and compression"
+    ),
+    "sharded": _Entry(ShardedStrategy, "FSDP2 with counted messages; its arguments compress them", notebook=False),
+    "qsdp": _Entry(ShardedStrategy, "FSDP2 with unbiased 8-bit weights and gradients", _codecs(qsdp()), notebook=False),
+    "zeropp": _Entry(
+        ShardedStrategy,
+        "FSDP2 with int8 weights and int4 gradients in blocks, and fewer messages between machines (ZeRO++)",
+        _codecs(zeropp()) | {"hops": "auto", "after_forward": "auto"},
+        notebook=False,
+    ),
+    "flexdemo": _Entry(
+        ShardedStrategy,
+        "FSDP2 within each machine, and DeMo between them: compressed momentum of each rank's shards",
+        {"between": "demo"},
+        notebook=False,
+    ),
+}
+
+NAMES: dict[str, type[ReplicaStrategy]] = {name: row.cls for name, row in _TABLE.items() if row.description is None}
 """The strategies that follow a plan, by their names in ``Trainer(strategy=...)``."""
 
-WITHOUT_PLAN = {
-    "planned": "measures links and steps, and trains with the method that fits them",
-    "async_gossip": "pairs of ranks average in the background while each trains at its own speed",
-    "a2cid2": "async_gossip with momentum, for rings and other badly connected topologies (A2CiD2)",
-    "dadao": "async_gossip for convex losses with weight decay: exact on non-IID data (DADAO)",
-    "dsoba": "bilevel: gossip for lower, auxiliary and upper variables of a BilevelModule (D-SOBA)",
-    "sparkle": "bilevel: a separate correction for each variable, exact diffusion by default (SPARKLE)",
-    "async_local": "local steps at every rank's own speed, pushed to a hub that answers at once",
-    "elastic_diloco": "DiLoCo with workers that may fail, leave and join during the run; started by dopt workers",
-    "zeroth_order": "fine-tuning with forward passes only: a byte for each rank and step, in the memory of inference",
-    "pipeline": "one model in stages over the ranks; its arguments choose schedule, cuts and compression",
-    "sharded": "FSDP2 with counted messages; its arguments compress them",
-    "qsdp": "FSDP2 with unbiased 8-bit weights and gradients",
-    "zeropp": "FSDP2 with int8 weights and int4 gradients in blocks, and fewer messages between machines (ZeRO++)",
-    "flexdemo": "FSDP2 within each machine, and DeMo between them: compressed momentum of each rank's shards",
-}
+WITHOUT_PLAN = {name: row.description for name, row in _TABLE.items() if row.description is not None}
 """Descriptions of the other strategies, by their names in ``Trainer(strategy=...)``."""
-
-
-_WITHOUT = {
-    "planned": PlannedStrategy,
-    "async_gossip": AsyncGossipStrategy,
-    "a2cid2": AsyncGossipStrategy,
-    "dadao": AsyncGossipStrategy,
-    "pipeline": PipelineStrategy,
-    "async_local": AsyncLocalStrategy,
-    "dsoba": DSOBAStrategy,
-    "sparkle": SparkleStrategy,
-    "zeroth_order": ZerothOrderStrategy,
-}
-_PRESET: dict[str, dict[str, Any]] = {"a2cid2": {"momentum": "acid"}, "dadao": {"momentum": "dadao"}}
-"""Arguments that a name sets."""
-_SHARDED: dict[str, dict[str, Any]] = {
-    "sharded": {},
-    "qsdp": _codecs(qsdp()),
-    "zeropp": _codecs(zeropp()) | {"hops": "auto", "after_forward": "auto"},
-    "flexdemo": {"between": "demo"},
-}
-"""The same for the names of :class:`ShardedStrategy`."""
 
 
 class _WrongPackage:
@@ -129,7 +169,7 @@ def _register_errors() -> None:
     )
     if other is None:
         return
-    for name in (*NAMES, *WITHOUT_PLAN):
+    for name in _TABLE:
         if name not in other.StrategyRegistry:
             other.StrategyRegistry.register(name, _WrongPackage, description="see lightning_dopt")
 
@@ -137,16 +177,10 @@ def _register_errors() -> None:
 def register() -> None:
     """Register the names for ``Trainer(strategy=...)``, most of them also with the suffix ``_notebook``."""
     _register_errors()
-    for name, cls in (NAMES | _WITHOUT).items():
-        preset = _PRESET.get(name, {})
-        text = WITHOUT_PLAN[name] if preset else (cls.__doc__ or "").splitlines()[0]
+    for name, row in _TABLE.items():
+        text = row.description or (row.cls.__doc__ or "").partition("\n")[0]
         if name not in StrategyRegistry:
-            StrategyRegistry.register(name, cls, description=text, **preset)
-        if f"{name}_notebook" not in StrategyRegistry:
-            notebook = {"start_method": "fork", **preset}
-            StrategyRegistry.register(f"{name}_notebook", cls, description=f"{text} (notebooks)", **notebook)
-    if "elastic_diloco" not in StrategyRegistry:
-        StrategyRegistry.register("elastic_diloco", ElasticDiLoCoStrategy, description=WITHOUT_PLAN["elastic_diloco"])
-    for name, options in _SHARDED.items():
-        if name not in StrategyRegistry:
-            StrategyRegistry.register(name, ShardedStrategy, description=WITHOUT_PLAN[name], **options)
+            StrategyRegistry.register(name, row.cls, description=text, **row.preset)
+        if row.notebook and f"{name}_notebook" not in StrategyRegistry:
+            forked = {"start_method": "fork", **row.preset}
+            StrategyRegistry.register(f"{name}_notebook", row.cls, description=f"{text} (notebooks)", **forked)

@@ -295,18 +295,3 @@ class LoFiStrategy(ReplicaStrategy):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(plan=plans.lo_fi(), **options)
-
-
-NAMES: dict[str, type[ReplicaStrategy]] = {
-    "local_sgd": LocalSGDStrategy,
-    "diloco": DiLoCoStrategy,
-    "gossip": GossipStrategy,
-    "compressed_ddp": CompressedDDPStrategy,
-    "lo_fi": LoFiStrategy,
-    "efficient_adam": EfficientAdamStrategy,
-    "distributed_lion": DistributedLionStrategy,
-    "demo": DeMoStrategy,
-    "one_bit_adam": OneBitAdamStrategy,
-    "dion": DionStrategy,
-}
-"""The strategies that follow a plan, by their names in ``Trainer(strategy=...)``."""

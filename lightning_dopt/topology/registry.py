@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from lightning_dopt._checks import did_you_mean, find
+from lightning_dopt import _names
+from lightning_dopt._part import as_part
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.directed_dynamic import RandomPull
 from lightning_dopt.topology.dynamic import (
@@ -50,6 +51,7 @@ _CLASSES: dict[str, type[Topology]] = {
     "random_pull": RandomPull,
 }
 _ALIASES: dict[str, type[Topology]] = {"path": Chain}
+_names.register(_CLASSES | _ALIASES)
 
 
 def classes() -> dict[str, type[Topology]]:
@@ -65,16 +67,11 @@ def names() -> list[str]:
 def by_name(name: str) -> Topology:
     """Create a topology by name, with default arguments.
 
-    Topologies that need arguments (``Lazy``, ``FromAdjacency``, ...) have no name.
-
     Args:
         name: name in snake case (``"one_peer_exponential"``) or class name (``"OnePeerExponential"``); ``"path"`` is an
-            alias of ``"chain"``.
+            alias of ``"chain"``. Custom topologies are known by their class names.
 
     Raises:
-        ValueError: an unknown name; the message suggests a similar one, or lists all.
+        ValueError: an unknown name; the message suggests a similar one, or lists all. Or a topology that needs arguments.
     """
-    found = find(name, classes())
-    if found is None:
-        raise ValueError(f"by_name(name={name!r}): {did_you_mean(name, names())}")
-    return found()
+    return as_part("by_name", "name", name, Topology)

@@ -40,8 +40,9 @@ from lightning_dopt import (
     cli,
     plans,
 )
-from lightning_dopt._part import classes_of
+from lightning_dopt._names import classes_of
 from lightning_dopt.apply import Apply, Merge
+from lightning_dopt.cli import listing
 from lightning_dopt.cli.parsers import count
 from lightning_dopt.combine import Combine
 from lightning_dopt.compress import registry as codecs
@@ -50,7 +51,6 @@ from lightning_dopt.forecast import forecast, square_layers
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.schedules import When
 from lightning_dopt.topology import registry as topologies
-from lightning_dopt_command import listing
 
 ROOT = Path(__file__).resolve().parents[2]
 TASK = (
@@ -82,8 +82,8 @@ def dopt(capsys: pytest.CaptureFixture[str]):
 
 
 def test_list_holds_every_method_and_component(dopt) -> None:
-    """It reads sources; here is what importing them gives."""
     text = dopt("list")
+    assert text.rstrip() == listing.text(), "run `python -m tests.cli`"
     for name in plans.__all__:
         assert re.search(rf"^  {name}\*? ", text, re.M)
     for registry in (codecs, topologies):
@@ -401,7 +401,8 @@ def test_counts_as_people_write_them() -> None:
 
 
 def test_static_texts_need_no_torch_and_bear_a_closed_pipe() -> None:
-    check = "import sys; from lightning_dopt_command import main; main(['list']); sys.exit('torch' in sys.modules)"
+    check = "import sys; from lightning_dopt_command import main, slow\n"
+    check += "for word in ('list', '--help', '--version'): main([word])\nsys.exit('torch' in sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run([sys.executable, "-c", check], env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -21,8 +21,11 @@ from lightning_dopt import (
     Sync,
     TopK,
     bilevel,
+    compress,
     plans,
+    topology,
 )
+from lightning_dopt.cli.names import spelled_out
 
 
 @pytest.mark.parametrize(
@@ -52,12 +55,12 @@ def test_short_forms_equal_objects(short: Callable[[], object], long: Callable[[
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Sync(topology="rung"), "Sync(topology='rung'): did you mean 'Ring'?"),
+        (lambda: Sync(topology="rung"), "Sync(topology='rung'): did you mean 'ring'?"),
         (lambda: Sync(topology=3), "Sync(topology=3): must be a Topology, such as "),
         (lambda: Sync(codec="top_k"), "Sync(codec='TopK'): needs arguments, TopK(ratio=...)"),
         (lambda: Sync(codec=TopK), "Sync(codec='TopK'): needs arguments, TopK(ratio=...)"),
         (lambda: Difference("bits"), "Difference(codec='bits'): must be one of "),
-        (lambda: plans.diloco(codec="int9"), "diloco(codec='int9'): did you mean 'Int8'?"),
+        (lambda: plans.diloco(codec="int9"), "diloco(codec='int9'): did you mean 'int8'?"),
         (lambda: ReplicaStrategy(plan="dilco"), "ReplicaStrategy(plan='dilco'): did you mean 'diloco'?"),
         (lambda: ReplicaStrategy(timeout=0), "ReplicaStrategy(timeout=0): must be longer than zero, in seconds"),
     ],
@@ -67,3 +70,26 @@ def test_what_is_not_known(make: Callable[[], object], message: str) -> None:
         make()
     assert str(refused.value).startswith(message)
     assert "\n" not in str(refused.value)
+
+
+class MyCodec(Sign):
+    pass
+
+
+class MyCircle(Ring):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("option", "name", "cls"),
+    [
+        ("topology", "path", topology.Chain),
+        ("topology", "my_circle", MyCircle),
+        ("codec", "MyCodec", MyCodec),
+        ("codec", "tern-grad", compress.TernGrad),
+    ],
+)
+def test_arguments_registries_and_the_command_line_know_the_same_names(option: str, name: str, cls: type) -> None:
+    assert type(getattr(Sync(**{option: name}), option)) is cls
+    assert type({"topology": topology, "codec": compress}[option].by_name(name)) is cls
+    assert spelled_out(option, name) == f"{cls.__module__}.{cls.__name__}"

@@ -13,6 +13,8 @@ import lightning_dopt
 FILE = Path(__file__).with_name("public_names.json")
 DOCS = Path(__file__).parents[2] / "docs"
 KEYWORD_ONLY = "*"
+MODULES = ("apply", "schedules", "what")
+"""Kinds of components that are a file, not a package."""
 
 
 def resolve(name):
@@ -47,7 +49,7 @@ def public():
     named = set(re.findall(r"(?:\.|def |`)([a-z]\w*)[(`]", pages))
     packages = [m.name for m in pkgutil.iter_modules(lightning_dopt.__path__) if m.ispkg and m.name[0] != "_"]
     found, described = {}, set()
-    for package in ["", *packages]:
+    for package in ["", *packages, *MODULES]:
         for name in getattr(importlib.import_module(f"lightning_dopt.{package}".rstrip(".")), "__all__", ()):
             thing = resolve(f"{package}:{name}")
             first = _is_ours(thing) and id(thing) not in described

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from lightning_dopt_command.slow.kernel import SetupError
+from .kernel import SetupError
 
 _SET_INTERFACE, _SET_OFFLOAD = 0x400454CA, 0x400454D0
 _TUN_WITH_VIRTIO_HEADER = 0x0001 | 0x1000 | 0x4000

@@ -15,7 +15,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-_ROOT = Path(__file__).resolve().parent.parent
+_ROOT = Path(__file__).resolve().parents[2]
 _INSTALLED = _ROOT / "lightning_dopt" / "recipes"
 
 FOLDER = _INSTALLED if (_INSTALLED / "__init__.py").exists() else _ROOT / "recipes"

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from lightning_dopt_command.slow import kernel
-from lightning_dopt_command.slow.kernel import SetupError
-from lightning_dopt_command.slow.output import say
+from . import kernel
+from .kernel import SetupError
+from .output import say
 
 SETUP_FAILED = 125
 """Exit status if the command could not be started, as with ``env`` and ``timeout``."""

@@ -8,12 +8,12 @@ import sys
 import time
 from collections.abc import Sequence
 
-from lightning_dopt_command.slow import nodes, sandbox
-from lightning_dopt_command.slow.kernel import SetupError
-from lightning_dopt_command.slow.links import Links, interface_bytes
-from lightning_dopt_command.slow.options import Options, UsageError, parse
-from lightning_dopt_command.slow.output import say
-from lightning_dopt_command.slow.ranks import Ranks
+from . import nodes, sandbox
+from .kernel import SetupError
+from .links import Links, interface_bytes
+from .options import Options, UsageError, parse
+from .output import say
+from .ranks import Ranks
 
 __all__ = ["COMMAND", "interface_bytes", "main", "missing"]
 

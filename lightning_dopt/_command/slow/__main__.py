@@ -2,6 +2,6 @@
 
 import sys
 
-from lightning_dopt_command.slow import main
+from . import main
 
 sys.exit(main(sys.argv[1:]))

@@ -8,12 +8,12 @@ import signal
 import time
 from contextlib import suppress
 
-from lightning_dopt_command.slow import nodes
-from lightning_dopt_command.slow.kernel import SetupError
-from lightning_dopt_command.slow.links import Links
-from lightning_dopt_command.slow.options import Options
-from lightning_dopt_command.slow.output import STDERR, STDOUT, Output, say
-from lightning_dopt_command.slow.sandbox import SETUP_FAILED, exit_status
+from . import nodes
+from .kernel import SetupError
+from .links import Links
+from .options import Options
+from .output import STDERR, STDOUT, Output, say
+from .sandbox import SETUP_FAILED, exit_status
 
 TIMED_OUT = 124
 AFTER_FAILURE = 10.0

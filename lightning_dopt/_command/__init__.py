@@ -1,4 +1,8 @@
-"""The command ``dopt``. Commands that need no torch are handled here, without its import; others by :mod:`lightning_dopt.cli`."""
+"""The command ``dopt``. Commands that need no torch are handled here, without its import; others by :mod:`lightning_dopt.cli`.
+
+Import this package only as ``lightning_dopt_command``, and its modules from each other by relative imports: the name of its
+folder would import torch, and make a second copy of each class.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,13 @@ import os
 import sys
 from collections.abc import Sequence
 from difflib import get_close_matches
-from importlib import import_module
+from pathlib import Path
 
-from lightning_dopt_command import listing
+__version__ = "0.1.0"
+"""The version of ``lightning_dopt``, where ``dopt --version`` finds it without torch."""
+
+LIST = Path(__file__).with_name("list.txt")
+"""The output of ``dopt list``; see :mod:`lightning_dopt.cli.listing`."""
 
 HELP = """usage: dopt COMMAND ...
 
@@ -67,13 +75,13 @@ def answer(words: Sequence[str]) -> str | None:
     if command in ("-h", "--help", "help"):
         return HELP
     if command in ("-V", "--version", "version"):
-        return f"lightning_dopt {listing.version()}"
+        return f"lightning_dopt {__version__}"
     if command == "list":
         if words[1:] and words[1] not in ("-h", "--help"):
             raise BadInputError(f"takes no arguments, got {' '.join(words[1:])}")
-        return listing.text()
+        return LIST.read_text(encoding="utf-8").rstrip()
     if command == "recipes":
-        from lightning_dopt_command import recipes
+        from . import recipes
 
         return recipes.answer(words[1:])
     if command in COMMANDS:
@@ -89,7 +97,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         text = answer(words)
         if words[0] == "slow":
-            raise SystemExit(import_module("lightning_dopt_command.slow").main(words[1:]))
+            from . import slow
+
+            raise SystemExit(slow.main(words[1:]))
         if text is None:
             from lightning_dopt.cli import run
 

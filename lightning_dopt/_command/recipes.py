@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
-from lightning_dopt_command import BadInputError
-from lightning_dopt_command.recipe_imports import FOLDER
+from . import BadInputError
+from .recipe_imports import FOLDER
 
 HELP = """usage: dopt recipes [copy NAME [--force]]
 

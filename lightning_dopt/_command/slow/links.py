@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from lightning_dopt_command.slow import kernel, relay
-from lightning_dopt_command.slow.kernel import SetupError
+from . import kernel, relay
+from .kernel import SetupError
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.2

@@ -9,10 +9,10 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 
-from lightning_dopt_command.slow import kernel
-from lightning_dopt_command.slow.kernel import SetupError
-from lightning_dopt_command.slow.links import INTERFACE, address
-from lightning_dopt_command.slow.options import Options
+from . import kernel
+from .kernel import SetupError
+from .links import INTERFACE, address
+from .options import Options
 
 _NO_ROUTE = re.compile(
     rb"HF_HUB_OFFLINE|offline ?mode|LocalEntryNotFound|couldn't connect to|in the local cache|name resolution"

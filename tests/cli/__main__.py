@@ -1,0 +1,6 @@
+"""``python -m tests.cli`` writes the text that ``dopt list`` prints."""
+
+from lightning_dopt.cli import listing
+from lightning_dopt_command import LIST
+
+LIST.write_text(listing.text() + "\n", encoding="utf-8")
