@@ -14,6 +14,8 @@ CHECKSUM_BYTES = 8
 
 _TILE = 1 << 15
 """Words of eight bytes that are processed at a time, few enough for the cache of a CPU."""
+_TILES = 32
+"""Tiles at a time on an accelerator, so that scratch does not grow with the model."""
 _LOW = 0xFFFFFFFF
 
 
@@ -67,8 +69,11 @@ def _sum(words: Tensor, device: torch.device) -> Tensor:
             part = words[first : first + _TILE]
             parts.append(torch.dot(_mixed(part, scratch[: part.numel()]), within[: part.numel()]))
         return (torch.stack(parts) * tiles).sum()
-    filled = torch.nn.functional.pad(_mixed(words), (0, count * _TILE - words.numel()))
-    return ((filled.view(count, _TILE) * within).sum(1) * tiles).sum()
+    sums = []
+    for part in words.split(_TILES * _TILE):
+        filled = torch.nn.functional.pad(_mixed(part), (0, -part.numel() % _TILE))
+        sums.append(filled.view(-1, _TILE).mul_(within).sum(1))
+    return (torch.cat(sums) * tiles).sum()
 
 
 def _mixed(words: Tensor, out: Tensor | None = None) -> Tensor:

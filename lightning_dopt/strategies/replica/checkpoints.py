@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import nullcontext
 from itertools import chain
 from typing import Any
 
+from torch import Tensor
+
 from lightning_dopt._earlier.defaults import is_text_of
+from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.replica.agreement import Agreement
-from lightning_dopt.strategies.resume import ExactResume, replica_files, whole_files
+from lightning_dopt.strategies.resume import ExactResume, replica_files, tensors, whole_files
 from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
@@ -39,6 +43,7 @@ class ReplicaCheckpoints:
         self._alone = False
         self._ended = False
         self._showing = False
+        self._given: State = {}
         self._schedules: State | None = None
 
     survives_fit = True
@@ -71,10 +76,12 @@ class ReplicaCheckpoints:
         settled = s.engine is not None and s.engine.at_rest and not any(sync.when.at_end for sync in s.plan)
         if self.survives_fit and settled and s.evaluate != "local":
             return  # nothing changes any more
-        self._final = self._own_state()
+        assert s.consensus is not None
+        with s.consensus.own():
+            self._final = copied(self._own_state(), "cpu")
         if any(sync.what.slot == "optimizer" and sync.when.at_end for sync in self.strategy.plan):
             self._final["optimizer_states"] = copied(
-                [self.strategy.optimizer_state(o) for o in self.strategy.optimizers]
+                [self.strategy.optimizer_state(o) for o in self.strategy.optimizers], "cpu"
             )
 
     def keep_consensus(self) -> None:
@@ -90,26 +97,38 @@ class ReplicaCheckpoints:
 
     def state_dict(self) -> State:
         """The state dict of the consensus model; after ``fit``, that of its end. Collective during ``fit``."""
-        s = self.strategy
         if self._alone:
             return self._state_dict()
+        self.hide()
+        state = self._consensus_state()
+        self._given = dict(state)
+        return state
+
+    def _consensus_state(self) -> State:
+        s = self.strategy
         if self._consensus is not None:
             return dict(self._consensus)
         done = s.interrupted or self._ended
-        if done or not s.fitting or s.consensus is None or s.consensus.shown:
-            return self._state_dict()
-        s.consensus.show()
-        self._showing = True  # until the user's hooks have added values of the module to the checkpoint
-        return copied(self._state_dict())
+        if not (done or not s.fitting or s.consensus is None or s.consensus.shown):
+            s.consensus.show()
+            self._showing = True  # until the checkpoint is written
+        lends = s.store.lends or s.consensus is None or not s.consensus.shown
+        return self._state_dict() if lends else copied(self._state_dict())
 
     def hide(self) -> None:
-        """Swap the replica's own weights back in, after the user's checkpoint hooks."""
+        """Swap the replica's own weights back in. A state dict that has not been saved keeps the consensus model."""
+        given, self._given = self._given, {}
         if self._showing and self.strategy.consensus is not None:
+            if self.strategy.store.lends:
+                for (_, view), (_, copy) in zip(tensors.found(given), tensors.found(copied(given)), strict=True):
+                    view.data = copy
             self.strategy.consensus.hide()
         self._showing = False
 
     def save(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
-        """Write a complete file for each replica, then the main file, then remove the replicas' files of the save before.
+        """Write a file for each replica, then the main file, then remove the replicas' files of the save before.
+
+        Nothing is copied: each file is written while the module holds its weights.
 
         Args:
             checkpoint: Lightning's checkpoint, with the consensus model.
@@ -118,49 +137,68 @@ class ReplicaCheckpoints:
             storage_options: For ``CheckpointIO``.
         """
         s = self.strategy
-        self.hide()
-        if not (s.fitting or self._ended) or "optimizer_states" not in checkpoint:
-            whole_files.finish(s.checkpoint_io)
-            write(checkpoint, path if s.interrupted else s.broadcast(path))
-            return
-        own = dict(self._final if self._final is not None else self._own_state())
-        mine = _private.with_weights(checkpoint, own.pop("state_dict"))
-        if "optimizer_states" in own:
-            mine["optimizer_states"] = own.pop("optimizer_states")
-        mine[replica_files.KEY] = own
-        save = s.store.write(path, int(checkpoint["global_step"]), mine, storage_options)
+        given, self._given = self._given, {}
+        try:
+            if (s.fitting or self._ended) and "optimizer_states" in checkpoint:
+                self._save_all(checkpoint, given, path, write, storage_options)
+            else:
+                whole_files.finish(s.checkpoint_io)
+                s.store.write_alone(checkpoint, path if s.interrupted else s.broadcast(path), write)
+        finally:
+            self.hide()
+
+    def _save_all(
+        self, checkpoint: State, given: State, path: Any, write: Callable[[State, Any], None], options: Any
+    ) -> None:
+        s = self.strategy
+        assert s.consensus is not None
         main = ordinary(checkpoint)
+        in_main = s.store.digests(main)
+        origins = _origins(checkpoint, given or self._state_dict())
+        with s.consensus.own() if self._final is None else nullcontext():
+            own = dict(self._final if self._final is not None else self._own_state())
+            own = own if s.store.lends else copied(own)
+            mine = _with_own(checkpoint, origins, own.pop("state_dict"))
+            if "optimizer_states" in own:
+                mine["optimizer_states"] = own.pop("optimizer_states")
+            mine[replica_files.KEY] = own
+            step = int(checkpoint["global_step"])
+            save = s.store.write(path, step, mine, options, main=in_main, cuts=self._cuts(), background=True)
         schedules = s.engine.schedules() if s.engine is not None else None
         main[replica_files.KEY] = replica_files.pointer(
             save.tag, s.world_size, repr(s.plan), schedules=schedules, complete=save.complete
         )
-        s.store.commit(save, lambda: write(main, save.path))
+        s.store.commit_state(save, main, write, options)
+
+    def _cuts(self) -> dict[int, list[int]]:
+        """The layouts of the anchors, which equal the weights at the end of a round."""
+        engine = self.strategy.engine
+        runners = engine.runners if engine is not None else []
+        lanes = [lane.lane for runner in runners for lane in runner.lanes if lane.anchor is not None]
+        return {lane.numel: [field.numel for field in lane.fields] for lane in lanes}
 
     def own_checkpoint(self) -> State:
         """A complete checkpoint of this replica in main memory. Not collective."""
         s = self.strategy
         assert s.consensus is not None
-        own = self._own_state()
         self._alone = True
         try:
             with s.consensus.own():
+                own = self._own_state()
                 mine = _private.dump_checkpoint(s.lightning_module.trainer)  # type: ignore[union-attr]
+                mine = _private.with_weights(mine, own.pop("state_dict"))
+                return copied({**mine, replica_files.KEY: own}, "cpu")  # type: ignore[no-any-return]
         finally:
             self._alone = False
-        mine = _private.with_weights(mine, own.pop("state_dict"))
-        return {**copied(mine, "cpu"), replica_files.KEY: own}
 
     def _own_state(self) -> State:
-        """The present state of this replica that an ordinary checkpoint lacks."""
+        """The present state of this replica that an ordinary checkpoint lacks, as views. Call it within ``consensus.own()``."""
         s, engine = self.strategy, self.strategy.engine
         assert engine is not None
-        assert s.consensus is not None
         engine.run(engine.land())
-        with s.consensus.own():
-            weights = copied(self._state_dict())
         return {
-            "state_dict": weights,
-            "engine": copied(engine.state_dict()),
+            "state_dict": self._state_dict(),
+            "engine": engine.state_dict(),
             "averages_buffers": engine.buffer_runner is not None,
             "pace": s.pacer.state_dict() if s.pacer is not None else None,
             "resume": self.resume.save_state(s.lightning_module.trainer),  # type: ignore[union-attr]
@@ -259,3 +297,40 @@ class ReplicaCheckpoints:
                 f"{type(self.strategy).__name__}(buffers={after!r}): the checkpoint was written with buffers={before!r}; "
                 f"resume with buffers={before!r}"
             )
+
+
+def _origins(checkpoint: State, given: State) -> dict[Hashable, str]:
+    """Return for each weight in a checkpoint, by its place, its name in the module: the user's hooks may have renamed it.
+
+    A weight is known by its memory, else by its name, else, if it was renamed and copied, by its value.
+
+    Args:
+        checkpoint: As the hooks have left it. ``WeightAveraging`` (since Lightning 2.6) moves the model to another key.
+        given: The state dict that they were given.
+    """
+    weights = {name: value for name, value in given.items() if isinstance(value, Tensor)}
+    origins = {tensors.place(value): name for name, value in weights.items()}
+    model = checkpoint.get("current_model_state", checkpoint["state_dict"])
+    others = {n: v for n, v in model.items() if isinstance(v, Tensor) and tensors.place(v) not in origins}
+    origins |= {tensors.place(value): name for name, value in others.items() if name in weights}
+    new = [value for name, value in others.items() if name not in weights]
+    kept = {origins.get(tensors.place(value)) for _, value in tensors.found(model)}
+    gone = {name: value for name, value in weights.items() if name not in kept} if new else {}
+    if gone:
+        by_value: dict[int, list[str]] = {}
+        for name, key in zip(gone, digests(gone.values()), strict=True):
+            by_value.setdefault(key, []).append(name)
+        for value, key in zip(new, digests(new), strict=True):
+            if by_value.get(key):
+                origins[tensors.place(value)] = by_value[key].pop(0)
+    return origins
+
+
+def _with_own(checkpoint: State, origins: dict[Hashable, str], own: State) -> State:
+    """Return a copy of a checkpoint with a replica's own weights; what hooks have added or converted stays as it is."""
+
+    def replica(_: tensors.Path, value: Tensor) -> Any:
+        mine = own.get(origins.get(tensors.place(value), ""))
+        return mine if isinstance(mine, Tensor) and (mine.shape, mine.dtype) == (value.shape, value.dtype) else value
+
+    return dict(tensors.replaced(checkpoint, replica))

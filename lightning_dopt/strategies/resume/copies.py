@@ -1,29 +1,32 @@
-"""Copies of nested state, which later steps do not change."""
+"""Copies of nested states."""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.strategies.resume.tensors import each_once, with_entries
+
 
 def copied(value: Any, device: str | None = None) -> Any:
-    """Copy the tensors in nested dictionaries and lists, to ``device`` if given; other values are shared.
-
-    Tied weights stay tied: what has two names is copied once, and takes its place in a file once.
-    """
-    return _copied(value, device, {})
+    """Copy the tensors in nested dictionaries and lists, to ``device`` if given. Tied weights stay tied."""
+    return _rebuilt(each_once(value, partial(_clone, device)), lambda _, entries: entries)
 
 
-def _copied(value: Any, device: str | None, made: dict[Hashable, Tensor]) -> Any:
-    if isinstance(value, Tensor):
-        place = (value.data_ptr(), value.dtype, value.shape, value.stride())
-        if not value.data_ptr() or place not in made:  # an empty tensor has no address
-            made[place] = value.detach().to(device, copy=True) if device is not None else value.detach().clone()
-        return made[place]
+def snapshot(value: Any) -> Any:
+    """Copy a state to the memory of the host, so that it can be written while training continues."""
+    return _rebuilt(each_once(value, partial(_clone, "cpu")), with_entries)
+
+
+def _clone(device: str | None, tensor: Tensor) -> Tensor:
+    return tensor.detach().clone() if device is None else tensor.detach().to(device, copy=True)
+
+
+def _rebuilt(value: Any, make: Callable[[Any, dict[Any, Any]], Any]) -> Any:
+    """Copy all dictionaries and lists; ``make`` takes a dictionary and its new entries."""
     if isinstance(value, dict):
-        return {k: _copied(v, device, made) for k, v in value.items()}
-    if isinstance(value, list):
-        return [_copied(v, device, made) for v in value]
-    return value
+        return make(value, {key: _rebuilt(entry, make) for key, entry in value.items()})
+    return [_rebuilt(entry, make) for entry in value] if isinstance(value, list) else value

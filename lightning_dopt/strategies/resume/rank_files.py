@@ -95,8 +95,13 @@ class RankFiles(HasStore):
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint with the files of all ranks."""
-        super().remove_checkpoint(filepath)
-        self.store.remove(filepath, now=not _private.is_training(self.lightning_module))
+        remove_main, training = super().remove_checkpoint, _private.is_training(self.lightning_module)
+
+        def remove() -> None:
+            remove_main(filepath)
+            self.store.remove(filepath, now=not training)
+
+        self.store.after_saves(remove)  # the checkpoint that replaces it may not be written yet
 
     def process_dataloader(self, dataloader: object) -> object:
         """Make a loader resumable in the middle of an epoch."""
@@ -118,7 +123,10 @@ class RankFiles(HasStore):
         undo, self._undo_end = self._undo_end, None
         if undo is not None:
             undo()
-        super().teardown()
+        try:
+            self.store.wait()
+        finally:
+            super().teardown()
 
     def on_validation_start(self) -> None:
         """Keep the random state, so that validation does not change training."""

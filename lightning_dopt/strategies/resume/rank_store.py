@@ -5,38 +5,18 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
 
 from lightning_dopt._earlier.formats import FORMAT
-from lightning_dopt.lightning import CheckpointIO, rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies.resume import replica_files, whole_files
-from lightning_dopt.strategies.resume.disks import Disks, Ranks, first_line
-
-T = TypeVar("T")
-State = dict[str, Any]
-Read = Callable[[Any], State]
-
-STAMP = "lightning_dopt.save"
-"""Entry of a rank's file that names its save and its format."""
-
-
-class StoringRanks(Ranks, Protocol):
-    """What the store needs of a strategy."""
-
-    @property
-    def world_size(self) -> int:
-        """The number of ranks."""
-
-    @property
-    def interrupted(self) -> bool:
-        """Whether the run has failed, so that other ranks may not answer."""
-
-    @property
-    def checkpoint_io(self) -> CheckpointIO:
-        """Writes and reads files."""
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.strategies.resume import references, replica_files, tensors, whole_files
+from lightning_dopt.strategies.resume.background import Background
+from lightning_dopt.strategies.resume.copies import snapshot
+from lightning_dopt.strategies.resume.disks import Disks
+from lightning_dopt.strategies.resume.rank_reader import STAMP, RankReader, State, StoringRanks
+from lightning_dopt.strategies.resume.rank_reader import Main as Main
+from lightning_dopt.strategies.resume.sharing import SharedDisks
 
 
 class Save(NamedTuple):
@@ -48,27 +28,11 @@ class Save(NamedTuple):
     """The folder of the ranks' files."""
     complete: bool
     """Whether every rank has written its file; not so in a run that has failed or lost ranks."""
+    ranks: tuple[int, ...] = ()
+    """The ranks that take part."""
 
 
-@dataclass
-class Main:
-    """The main file of a checkpoint, as the ranks have found it."""
-
-    path: Any
-    """As given on this rank."""
-    state: State | None
-    """Its contents; ``None`` if this rank lacks it."""
-    entry: Any
-    """The strategy's entry, on all ranks; ``None`` if it has none."""
-    places: list[str]
-    """The paths next to which this rank looks for the ranks' files."""
-    everywhere: bool
-    """Whether all ranks have read it."""
-    disks: Disks
-    read: Read
-
-
-class RankStore:
+class RankStore(RankReader):
     """Writes, finds, checks and removes the files of checkpoints, on a shared disk, on own disks or at an fsspec address.
 
     Each rank touches its own disk only, and all ranks agree on every outcome.
@@ -78,29 +42,22 @@ class RankStore:
     """
 
     def __init__(self, ranks: StoringRanks) -> None:
-        self.ranks = ranks
-        self.saves = replica_files.Saves()
-        self.all_load = False
-        """Whether all ranks take part in the next load, as when Lightning restores a run."""
+        super().__init__(ranks)
         self.remove_more: Callable[[str], None] | None = None
         """Removes this rank's other files of a checkpoint, such as its shards."""
         self._removed: list[tuple[str, list[str]]] = []
         self._committed: set[str] = set()
+        self._shared = SharedDisks()
+        self._background: Background | None = None
 
     def writers(self) -> Disks:
         """The ranks that take part in a save."""
         return Disks(self.ranks, self.ranks.world_size > 1 and not self.ranks.interrupted)
 
-    def readers(self) -> Disks:
-        """The ranks that take part in the load that begins now."""
-        together, self.all_load = self.all_load, False
-        return Disks(self.ranks, together and self.ranks.world_size > 1)
-
-    # ------------------------------------------------------------------ save
-
     def begin(self) -> None:
         """Start a fit."""
         self._committed.clear()
+        self._background = None
 
     def protects(self, path: Any) -> bool:
         """Whether a save must be left out: one of a failed run would replace a complete one of the same fit."""
@@ -109,8 +66,38 @@ class RankStore:
         rank_zero_warn(f"{path} is not replaced: the run has failed, and it holds the last complete state of all ranks")
         return True
 
-    def write(self, path: Any, step: int, own: State, storage_options: Any = None) -> Save:
-        """Write this rank's file, and wait for those of all ranks. Collective.
+    @property
+    def lends(self) -> bool:
+        """Whether tensors are written as they are, or copied, before a save returns. Then it can take views of live tensors."""
+        io = self.ranks.checkpoint_io
+        return whole_files.keeps_everything(io) and (whole_files.direct(io) is io or Background.suits(io))
+
+    def digests(self, main: State) -> set[int]:
+        """Return the digests of the main file for :meth:`write`; only rank 0, which writes it, has any."""
+        shares = self.ranks.global_rank == 0 and whole_files.keeps_everything(self.ranks.checkpoint_io)
+        return references.Contents(main).digests if shares and references.worth_it(main) else set()
+
+    def write(
+        self,
+        path: Any,
+        step: int,
+        own: State,
+        storage_options: Any = None,
+        *,
+        main: Collection[int] = (),
+        cuts: references.Cuts | None = None,
+        background: bool = False,
+    ) -> Save:
+        """Write this rank's file without the tensors that its disk has elsewhere, and wait for all ranks. Collective.
+
+        Args:
+            path: Of the main file.
+            step: Names the save.
+            own: The contents.
+            storage_options: For ``CheckpointIO``.
+            main: The :meth:`digests` of the main file.
+            cuts: The layouts of flat buffers in ``own``.
+            background: Whether to wait only for a copy if the ``CheckpointIO`` is asynchronous. Needs :meth:`commit_state`.
 
         Raises:
             OSError: a rank cannot write; names the file and the node.
@@ -119,14 +106,28 @@ class RankStore:
         whole_files.finish(ranks.checkpoint_io)
         if ranks.global_rank == 0:
             replica_files.announce(path)
-        offers = disks.gather((str(path), self.saves.new(step), self._take_removed()))
-        path, tag, removed = offers[min(offers)]  # names may contain metrics that differ between ranks
+        large = whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own)
+        offers = disks.gather((str(path), self.saves.new(step), self._take_removed(), large))
+        path, tag, removed, _ = offers[min(offers)]  # names may contain metrics that differ between ranks
         self._follow(removed, path)
+        save = Save(path, tag, len(offers) == ranks.world_size, tuple(offers))
+        if save.complete and all(offer[3] for offer in offers.values()):
+            contents = references.Contents(own, cuts)
+            own = contents.without(self._shared.sources(disks, path, tag, contents, main))
         file = replica_files.file(path, tag, ranks.global_rank, ranks.world_size)
         io = whole_files.direct(ranks.checkpoint_io)
-        state = stamped(own, tag)
-        disks.agreed(f"cannot write {file}", lambda: io.save_checkpoint(state, file, storage_options=storage_options))
-        return Save(path, tag, len(offers) == ranks.world_size)
+        later = background and not ranks.interrupted and Background.suits(ranks.checkpoint_io)
+        self._background = Background(ranks.checkpoint_io, lambda: ranks.interrupted) if later else None
+        state = stamped(snapshot(own) if later else tensors.separated(own), tag)
+
+        def write() -> None:
+            io.save_checkpoint(state, file, storage_options=storage_options)
+
+        if self._background is not None:
+            self._background.report(tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
+        else:
+            disks.agreed(f"cannot write {file}", write)
+        return save
 
     def commit(self, save: Save, write_main: Callable[[], None]) -> None:
         """Write the main file, and only then remove the saves that it replaces from every disk. Collective.
@@ -139,6 +140,38 @@ class RankStore:
             return
         self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io)
         self._committed.add(save.path)
+
+    def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
+        """:meth:`commit` with the contents of the main file. In the background it waits for the files of all ranks."""
+        background, io = self._background, whole_files.direct(self.ranks.checkpoint_io)
+
+        def write_main() -> None:
+            if background is None:
+                self.write_alone(main, save.path, write)
+            elif self.ranks.global_rank == 0:
+                state = snapshot(main)
+                background.after(save.tag, save.ranks, lambda: io.save_checkpoint(state, save.path, options))
+
+        self.commit(save, write_main)
+
+    def write_alone(self, main: State, path: Any, write: Callable[[State, Any], None]) -> None:
+        """Write a main file that may hold views of live tensors."""
+        io = self.ranks.checkpoint_io
+        later = whole_files.direct(io) is not io and self.ranks.global_rank == 0
+        write(snapshot(main) if later else tensors.separated(main), path)
+
+    def after_saves(self, action: Callable[[], None]) -> None:
+        """Run an action when the last save is complete: now, or in the background unless that save fails."""
+        if self._background is None:
+            action()
+        else:
+            self._background.run(action)
+
+    def wait(self) -> None:
+        """Wait for this rank's part of the saves in the background."""
+        background, self._background = self._background, None
+        if background is not None:
+            whole_files.finish(background.io)
 
     def remove(self, path: Any, now: bool) -> None:
         """Remove the ranks' files of a checkpoint. Not collective.
@@ -156,6 +189,7 @@ class RankStore:
 
     def sweep(self) -> None:
         """Remove from all disks what rank 0 has removed since the last save. Collective."""
+        self.wait()
         lists = self.writers().gather(self._take_removed())
         self._follow(lists[min(lists)], None)
 
@@ -169,181 +203,7 @@ class RankStore:
             if self.remove_more is not None:
                 self.remove_more(path)
 
-    # ------------------------------------------------------------------ load
-
-    def find(self, path: Any, read: Read, key: str, tag: str) -> Main:
-        """Read the main file on the ranks that have it. The first of them decides which save is meant. Collective.
-
-        Args:
-            path: Of the main file, as given on this rank.
-            read: Reads a file.
-            key: The strategy's entry in the main file.
-            tag: The part of this entry that names the save.
-
-        Raises:
-            FileNotFoundError: no node has the file.
-            ValueError: the first node that has it cannot read it.
-        """
-        disks = self.readers()
-        state, damage = _attempt(path, read, disks)
-        entry = None if state is None else state.get(key)
-        save = None if state is None else (state.get("global_step"), (entry or {}).get(tag))
-        reports = disks.gather((save, damage, replica_files.resolve(path), disks.node))
-        first = min((rank for rank, report in reports.items() if report[0] or report[1]), default=None)
-        if first is None:
-            nodes = ", ".join(dict.fromkeys(report[3] for report in reports.values()))
-            raise FileNotFoundError(f"the checkpoint {path} does not exist on {nodes}")
-        meant, damage, there, _ = reports[first]
-        if damage:
-            raise ValueError(damage)
-        everywhere = all(report[0] == meant for report in reports.values())
-        if not everywhere:
-            entry = disks.gather(entry if self.ranks.global_rank == first else None)[first]
-        linked = os.path.join(os.path.dirname(str(path)), os.path.basename(there))  # only rank 0 has the link
-        places = list(dict.fromkeys([str(path), linked, there]))
-        return Main(path, state if save == meant else None, entry, places, everywhere, disks, read)
-
-    def whole(self, main: Main) -> State:
-        """The contents of the main file, which travels to the nodes that lack it. Collective."""
-        if main.everywhere:
-            assert main.state is not None
-            return main.state
-        rank_zero_info(f"{main.path} is sent to the nodes that lack it")
-        state = main.state
-        have = {} if state is None else {"main.ckpt": str(main.path)}
-        return main.disks.with_files(
-            f"cannot read {main.path}", have, ["main.ckpt"], lambda paths: state or main.read(paths["main.ckpt"])
-        )
-
-    def read_own(self, main: Main, tag: str, complete: bool = True) -> tuple[State | None, list[int]]:
-        """Read this rank's file, from its own disk or over the link. Collective.
-
-        A run can do without the ranks' files, inexactly. That is left to the caller only if they are known to be gone: if the
-        save was not complete, or if all ranks see the same files. Otherwise a disk may just not be mounted.
-
-        Args:
-            main: The main file.
-            tag: The save that it names.
-            complete: Whether every rank has written a file.
-
-        Returns:
-            The contents and an empty list; or, on all ranks, ``None`` and the ranks that have no file.
-
-        Raises:
-            FileNotFoundError: no node has the file of a rank.
-            ValueError: a file is damaged or belongs to another save, and no node has a better one.
-        """
-        disks, rank, size = main.disks, self.ranks.global_rank, self.ranks.world_size
-        mine, place, damage = self._look(main, tag, rank, size)
-        reports = disks.gather((mine is not None, place, damage, disks.node))
-        lacking = [other for other, report in reports.items() if not report[0]]
-        if lacking:
-            have = {str(other): found for other in lacking if (found := self._spare(main, tag, other, size))}
-            visible = [other for other in range(size) if _existing(main, tag, other, size)]
-            views = disks.gather((list(have), visible)).values()
-            absent = [other for other in lacking if all(str(other) not in names for names, _ in views)]
-            for other in absent:
-                if reports[other][2]:
-                    raise ValueError(reports[other][2])
-            if absent and complete and any(seen != visible for _, seen in views):
-                _, file, _, node = reports[absent[0]]
-                raise FileNotFoundError(
-                    f"{file} is missing on {node}, and no other node has it: restore it, or move "
-                    f"{main.path}.replicas away on all nodes to continue from the main file alone"
-                )
-            if absent:
-                return None, absent
-            rank_zero_info(
-                f"{main.path}: the files of rank(s) {', '.join(map(str, lacking))} are sent from other nodes"
-            )
-            own = mine
-            mine = disks.with_files(
-                f"cannot read {place}",
-                have,
-                [str(rank)] if own is None else [],
-                lambda paths: own or _unstamped(main.read(paths[str(rank)]), tag, place),
-            )
-        self.saves.continues(main.path, tag)
-        return mine, []
-
-    def read_all(self, main: Main, tag: str, size: int, use: Callable[[Iterator[State]], T]) -> T:
-        """Call ``use`` on every rank with the contents of the files of all ``size`` ranks, one after the other. Collective.
-
-        Raises:
-            FileNotFoundError: no node has the file of a rank.
-        """
-        disks, names = main.disks, [str(rank) for rank in range(size)]
-        have = {name: found for name in names if (found := _existing(main, tag, int(name), size))}
-        views = disks.gather((list(have), disks.node)).values()
-        for name in names:
-            if all(name not in theirs for theirs, _ in views):
-                nodes = ", ".join(dict.fromkeys(node for _, node in views))
-                raise FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}")
-
-        def states(paths: dict[str, str]) -> Iterator[State]:
-            for name in names:
-                yield _unstamped(_readable(paths[name], main.read, disks), tag, paths[name])
-
-        return disks.with_files(f"cannot read {main.path}", have, names, lambda paths: use(states(paths)))
-
-    def _look(self, main: Main, tag: str, rank: int, size: int) -> tuple[State | None, str, str]:
-        """Try to read a rank's file here. Returns its contents, its path, and the error if it is there but of no use."""
-        files = list(dict.fromkeys(replica_files.file(place, tag, rank, size) for place in main.places))
-        first_damage = ""
-        for file in files:
-            state, damage = _attempt(file, main.read, main.disks)
-            if state is not None:
-                try:
-                    return _unstamped(state, tag, file), file, ""
-                except ValueError as error:
-                    damage = f"{error}; on {main.disks.node}"
-            first_damage = first_damage or damage
-        return None, files[0], first_damage
-
-    def _spare(self, main: Main, tag: str, rank: int, size: int) -> str | None:
-        """The path of a sound file of another rank, if this rank sees one."""
-        if rank == self.ranks.global_rank:
-            return None
-        state, file, _ = self._look(main, tag, rank, size)
-        return None if state is None else file
-
 
 def stamped(state: State, tag: str) -> State:
     """The contents of a rank's file, with the name of its save and its format."""
     return {**state, STAMP: {"save": tag, "format": FORMAT}}
-
-
-def _unstamped(state: State, tag: str, file: str) -> State:
-    """Check and remove the stamp. Files of format 1 may have none, or name their save in the replica's entry."""
-    stamp = state.pop(STAMP, None) or state.get(replica_files.KEY, {})
-    with replica_files.same_format(file, stamp):
-        if stamp.get("save", tag) != tag:
-            raise ValueError(
-                f"{file} belongs to another save, {stamp['save']}: copy checkpoints with their whole folders"
-            )
-    return state
-
-
-def _existing(main: Main, tag: str, rank: int, size: int) -> str | None:
-    files = (replica_files.file(place, tag, rank, size) for place in main.places)
-    return next(filter(whole_files.exists, files), None)
-
-
-def _attempt(path: Any, read: Read, disks: Disks) -> tuple[State | None, str]:
-    """The contents of a file; or ``None`` and, if the file is there, why it cannot be read."""
-    try:
-        return _readable(path, read, disks), ""
-    except FileNotFoundError:
-        return None, ""
-    except ValueError as error:
-        return None, str(error)
-
-
-def _readable(path: Any, read: Read, disks: Disks) -> State:
-    try:
-        with replica_files.local(path) as place:
-            return read(place)
-    except FileNotFoundError:
-        raise
-    except Exception as error:
-        raise ValueError(f"cannot read the checkpoint {path}: {first_line(error)}; on {disks.node}") from error

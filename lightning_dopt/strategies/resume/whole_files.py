@@ -12,6 +12,7 @@ import tempfile
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -23,6 +24,13 @@ _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """What torch and Lightning call the files of a checkpoint that is a folder."""
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
 """How network mounts say that they have no ``fsync``."""
+
+
+@dataclass(frozen=True)
+class Instead:
+    """As ``storage_options`` of :class:`WholeFiles`: runs in place of a save, in the thread of a plugin around it."""
+
+    action: Callable[[], None]
 
 
 class WholeFiles(TorchCheckpointIO):
@@ -38,7 +46,9 @@ class WholeFiles(TorchCheckpointIO):
         Raises:
             OSError: the disk is full or cannot be written; the old file stays.
         """
-        if storage_options is not None or not is_local(path):
+        if isinstance(storage_options, Instead):
+            storage_options.action()
+        elif storage_options is not None or not is_local(path):
             super().save_checkpoint(checkpoint, path, storage_options)
         else:
             replace(path, lambda part: _write(checkpoint, part))
@@ -78,6 +88,11 @@ class WritesWholeFiles:
 def direct(io: CheckpointIO) -> CheckpointIO:
     """The plugin that writes before it returns: ``io``, or the one it wraps if it writes in the background."""
     return io.checkpoint_io if isinstance(io, AsyncCheckpointIO) and io.checkpoint_io is not None else io
+
+
+def keeps_everything(io: CheckpointIO) -> bool:
+    """Whether a plugin is known to write a checkpoint as it is given. A custom one may drop or convert tensors."""
+    return type(direct(io)) in (WholeFiles, TorchCheckpointIO) and (direct(io) is io or type(io) is AsyncCheckpointIO)
 
 
 def finish(io: CheckpointIO) -> None:
@@ -234,6 +249,13 @@ def exists(path: str | os.PathLike[str]) -> bool:
     """Whether there is a file or folder at a path or address."""
     fs, inner = _uncached(path)
     return bool(fs.exists(inner))
+
+
+def touch(path: str) -> None:
+    """Create an empty file at a path or address, with its folder."""
+    fs, inner = _uncached(path)
+    fs.makedirs(inner.rpartition("/")[0], exist_ok=True)
+    fs.pipe_file(inner, b"")
 
 
 def names(folder: str | os.PathLike[str]) -> list[str]:

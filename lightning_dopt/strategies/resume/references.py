@@ -1,0 +1,175 @@
+"""Each tensor once on a disk: a rank's file names the tensors that another file of the same save holds, by their digests.
+
+Sources are the main file and the files of lower ranks on the same disk, and the file itself. So weights and optimizer states
+that are equal on all ranks, frozen weights, and anchors that equal the weights take their space once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.comm.checksum import digest
+from lightning_dopt.strategies.resume import tensors
+from lightning_dopt.strategies.resume.resume import SECRET
+from lightning_dopt.strategies.resume.tensors import Path
+
+State = dict[str, Any]
+Cuts = Mapping[int, Sequence[int]]
+"""For flat buffers, by their length: the lengths of the tensors in them."""
+
+MAIN = -1
+"""The main file as a source; the others are ranks."""
+KEY = "lightning_dopt.references"
+"""Entry of a rank's file with the tensors that it does not hold. ``None`` stands at their paths."""
+SMALLEST = 2**10
+"""Bytes of the smallest tensor that is worth a reference."""
+SMALLEST_FILE = 2**16
+"""Bytes of such tensors below which a file holds everything itself."""
+
+
+class Contents:
+    """The large tensors of a state, each as one or several parts with a digest.
+
+    Args:
+        state: Of a file.
+        cuts: Where flat buffers are cut, so that their parts are found as tensors of other files.
+    """
+
+    def __init__(self, state: State, cuts: Cuts | None = None) -> None:
+        self.state, self.cuts = state, {length: list(parts) for length, parts in (cuts or {}).items()}
+        self._parts: dict[Hashable, list[tuple[Tensor, int | None]]] = {}
+        for path, tensor in tensors.found(state):
+            flat = tensors.elements(tensor)
+            if flat is None or flat.nbytes < SMALLEST or SECRET in path or tensors.place(tensor) in self._parts:
+                continue
+            cut = tensor.dim() == 1 and len(flat) in self.cuts and path[0] != KEY  # there they are parts already
+            parts = flat.split(self.cuts[len(flat)]) if cut else [flat]
+            self._parts[tensors.place(tensor)] = [(part, _digest(part)) for part in parts]
+
+    def __iter__(self) -> Iterator[tuple[Tensor, int]]:
+        """The parts that have a digest."""
+        return ((part, key) for parts in self._parts.values() for part, key in parts if key is not None)
+
+    @property
+    def digests(self) -> set[int]:
+        """Those of all parts."""
+        return {key for _, key in self}
+
+    def without(self, sources: Mapping[int, Collection[int]]) -> State:
+        """Return the state with references in place of the parts that it has twice, or that a source holds.
+
+        Args:
+            sources: The digests of each source; of several with a part, the first one holds it.
+        """
+        holders = {key: source for source, keys in reversed(list(sources.items())) for key in keys}
+        held: set[int] = set()
+        used: set[int] = set()
+        references: dict[Hashable, State | None] = {}
+
+        def stored(part: Tensor, key: int | None) -> Tensor | int:
+            if key is None:
+                return part
+            if key in holders:
+                used.add(holders[key])
+            elif key not in held:
+                held.add(key)
+                return part
+            return key
+
+        def refer(path: Path, tensor: Tensor) -> Tensor | None:
+            place = tensors.place(tensor)
+            if place not in references:
+                parts = [stored(part, key) for part, key in self._parts.get(place, ())]
+                layout = {"shape": list(tensor.shape), "stride": list(tensor.stride())}
+                whole = all(isinstance(part, Tensor) for part in parts)
+                references[place] = None if whole else {"parts": parts, **layout}
+            if (reference := references[place]) is None or not all(type(key) in (str, int) for key in path):
+                return tensor
+            reference.setdefault("paths", []).append(list(path))
+            return None
+
+        state = tensors.replaced(self.state, refer)
+        listed = [reference for reference in references.values() if reference is not None]
+        entry = {"tensors": listed, "sources": sorted(used), "cuts": self.cuts}
+        return {**state, KEY: entry}
+
+
+def worth_it(state: State) -> bool:
+    """Return whether a state is large enough for references."""
+    large = (t for _, t in tensors.found(state) if tensors.elements(t) is not None and t.nbytes >= SMALLEST)
+    return sum(tensor.nbytes for tensor in large) >= SMALLEST_FILE
+
+
+def sources_of(state: State) -> list[int]:
+    """Return the other files that a rank's file refers to."""
+    return list(state[KEY]["sources"]) if KEY in state else []
+
+
+class Completion:
+    """Fills in the tensors that a rank's file refers to, from one source after the other.
+
+    Each tensor gets memory of its own: optimizers continue in the memory that they load.
+
+    Args:
+        state: As read from the file.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state = {name: value for name, value in state.items() if name != KEY}
+        self._references: list[State] = state[KEY]["tensors"] if KEY in state else []
+        self._wanted = {part for entry in self._references for part in entry["parts"] if isinstance(part, int)}
+        self._found: dict[int, Tensor] = {}
+        self._free: set[int] = set()
+        if self._wanted:
+            self.take(state)
+            self._free.clear()  # those are in use already
+
+    def take(self, source: State) -> None:
+        """Keep the parts of another file that are referred to. They must not be used elsewhere afterwards."""
+        for part, key in Contents(source, source.get(KEY, {}).get("cuts")):
+            if key in self._wanted and key not in self._found:
+                self._found[key] = part
+                if part.untyped_storage().nbytes() == part.nbytes:
+                    self._free.add(key)
+
+    @property
+    def complete(self) -> bool:
+        """Whether all parts have been found."""
+        return len(self._found) == len(self._wanted)
+
+    def state(self) -> State:
+        """Return the state as it was before :meth:`Contents.without`."""
+        state = self._state
+        values: dict[Path, Tensor] = {}
+        for entry in self._references:
+            tensor = self._joined(entry["parts"]).as_strided(entry["shape"], entry["stride"])
+            values |= {tuple(path): tensor for path in entry.get("paths", ())}
+        return _filled(state, values) if values else state  # type: ignore[no-any-return]
+
+    def _joined(self, parts: list[Tensor | int]) -> Tensor:
+        first = parts[0]
+        if len(parts) == 1 and isinstance(first, int) and first in self._free:
+            self._free.remove(first)
+            return self._found[first]
+        return torch.cat([self._found[part] if isinstance(part, int) else part for part in parts])
+
+
+def _filled(container: Any, values: Mapping[Path, Tensor]) -> Any:
+    """Return a state with tensors at these paths."""
+    if () in values:
+        return values[()]
+    below: dict[Any, dict[Path, Tensor]] = {}
+    for path, tensor in values.items():
+        below.setdefault(path[0], {})[path[1:]] = tensor
+    return tensors.with_entries(container, {key: _filled(container[key], rest) for key, rest in below.items()})
+
+
+def _digest(part: Tensor) -> int | None:
+    """A digest of the bytes and the type of a part; ``None`` if it is too small for a reference."""
+    if part.nbytes < SMALLEST:
+        return None
+    return int(digest(part.view(torch.uint8), int.from_bytes(str(part.dtype).encode()[-7:], "little")))

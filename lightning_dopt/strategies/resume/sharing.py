@@ -1,0 +1,61 @@
+"""The ranks on one disk agree which of them stores a tensor, and find it again; see :mod:`.references`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+
+from lightning_dopt.strategies.resume import replica_files, whole_files
+from lightning_dopt.strategies.resume.disks import Disks
+from lightning_dopt.strategies.resume.references import MAIN, Contents
+
+
+class SharedDisks:
+    """Finds out which ranks see each other's files, once for each folder."""
+
+    def __init__(self) -> None:
+        self._firsts: dict[str, dict[int, int]] = {}
+
+    def sources(
+        self, disks: Disks, path: str, tag: str, own: Contents, main: Collection[int]
+    ) -> dict[int, Collection[int]]:
+        """Return the digests of the files of a save that come before this rank's on its disk. Collective.
+
+        Args:
+            disks: All ranks.
+            path: Of the main file.
+            tag: Names the save.
+            own: Of this rank's file.
+            main: On rank 0, the digests of the main file.
+        """
+        rank, firsts = disks.ranks.global_rank, self._first_ranks(disks, path, tag)
+        together = [other for other in sorted(firsts) if firsts[other] == firsts[rank]]
+        if len(set(firsts.values())) == len(firsts):
+            return {MAIN: main} if rank == 0 else {}
+        offered = {MAIN: sorted(main)} if rank == 0 else {}
+        offered[rank] = sorted(own.digests.difference(main))
+        offers = disks.gather(offered if rank != together[-1] else {})
+        if len(together) == 1:
+            return {MAIN: main} if rank == 0 else {}
+        found = {source: keys for other in together for source, keys in offers.get(other, {}).items()}
+        return {source: keys for source, keys in found.items() if source < rank}
+
+    def _first_ranks(self, disks: Disks, path: str, tag: str) -> dict[int, int]:
+        """For each rank, the first one on its disk: all leave a mark in the folder of the save, and look for the others."""
+        rank = disks.ranks.global_rank
+        if not disks.together:
+            return {rank: rank}
+        known = os.path.dirname(path)
+        if known not in self._firsts:
+            folder = f"{replica_files.folder(path, tag)}/ranks"
+            with suppress(OSError):  # writing the file will say why
+                whole_files.touch(f"{folder}/{rank}")
+            disks.gather(None)
+            seen = [rank]
+            with suppress(OSError):
+                seen += [int(name) for name in whole_files.names(folder) if name.isdigit()]
+            self._firsts[known] = disks.gather(min(seen))
+            with suppress(OSError):
+                whole_files.discard(folder)
+        return self._firsts[known]
