@@ -35,7 +35,7 @@ from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
 T = TypeVar("T")
 
 
-class BaseStrategy(KnownOptions, RankFiles, OnDevice, WritesWholeFiles):
+class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
     """Base of all strategies. It stands before ``DDPStrategy`` or ``ModelParallelStrategy`` among the base classes.
 
     Ranks watch each other during a fit, so that a collective that fails raises a :class:`SyncError` with the missing rank in one
