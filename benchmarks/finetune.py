@@ -3,7 +3,7 @@
 ``python -m benchmarks.finetune --pictures FOLDER`` trains distilgpt2 with LoRA on the example chats, and ResNet-18 on the pictures
 in FOLDER (one subfolder for each class). Each run is one ``dopt slow -- dopt fit``, timed from start to end; ResNet-18 with DDP
 takes 19 s a step. ``--recipes llm --methods slow_link`` repeats one run, ``--methods`` alone trains nothing. Results are
-merged into ``docs/results/finetune.json``, and the table in ``docs/slow_links.md`` is written from that file.
+merged into ``docs/results/finetune.json``, and the tables of the docs are written from that file.
 Unknown options go to ``dopt fit``.
 """
 
@@ -14,15 +14,14 @@ from pathlib import Path
 
 from huggingface_hub import snapshot_download
 
-from benchmarks import whole_runs
-from benchmarks.whole_runs import ROOT, Result, duration, megabytes
+from benchmarks import published, tables, whole_runs
+from benchmarks.whole_runs import ROOT, Result
 
 MBIT = 20.0
 RESULTS = ROOT / "docs" / "results" / "finetune.json"
 METHODS = ("ddp", "slow_link")
 MODELS = {"llm": "distilbert/distilgpt2", "vision": "timm/resnet18.a1_in1k"}
 OPTIONS = {"llm": ["--model.lora=8"], "vision": ["--model.image_size=64", "--trainer.max_epochs=1"]}
-TITLES = {"llm": "distilgpt2, LoRA", "vision": "ResNet-18"}
 
 
 def run(recipe: str, method: str, data: list[str], mbit: float, extra: list[str]) -> Result:
@@ -31,25 +30,6 @@ def run(recipe: str, method: str, data: list[str], mbit: float, extra: list[str]
     options = ["-c", f"{recipe}/finetune", f"--model.name={MODELS[recipe]}", *OPTIONS[recipe]]
     options += [*(["--trainer.strategy=ddp"] if method == "ddp" else []), *extra]
     return {"options": " ".join(options), "mbit": mbit, **whole_runs.fit([*options, *data], mbit)}
-
-
-def table(results: dict[str, Result]) -> str:
-    """One row per run; losses are compared with DDP's."""
-    rows = [["model", "steps", "method", "validation loss", "whole command", "sent by a node's interface"]]
-    rows[0] += ["`comm/total_bytes`", "load"]
-    for name, result in results.items():
-        recipe, method = name.split()
-        last = result["validations"][-1]
-        loss = f"{last['val/loss']:.3f}"
-        if method != "ddp" and f"{recipe} ddp" in results:
-            loss += (
-                f" ({100 * (last['val/loss'] / results[f'{recipe} ddp']['validations'][-1]['val/loss'] - 1):+.1f} %)"
-            )
-        if "val/acc" in last:
-            loss += f", accuracy {100 * last['val/acc']:.1f} %"
-        costs = [duration(result["seconds"]), megabytes(result["sent"]), megabytes(result["counted"])]
-        rows.append([TITLES[recipe], str(result["steps"]), f"`{method}`", loss, *costs, str(result["load"])])
-    return whole_runs.markdown(rows)
 
 
 def main() -> None:
@@ -73,10 +53,9 @@ def main() -> None:
         data = [] if path is None else [f"--data.path={path.resolve()}"]
         for method in args.methods:
             whole_runs.keep(args.json, {f"{recipe} {method}": run(recipe, method, data, args.mbit, extra)})
-    results = table(whole_runs.read(args.json))
-    print(results)
+    print(published.finetune(whole_runs.read(args.json)).markdown())
     if args.json == RESULTS:
-        whole_runs.replace_table(ROOT / "docs" / "measurements" / "slow_links.md", "benchmarks.finetune", results)
+        tables.write()
 
 
 if __name__ == "__main__":

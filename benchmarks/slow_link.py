@@ -2,7 +2,7 @@
 
 ``python -m benchmarks.slow_link`` runs each method as one ``dopt slow -- dopt fit``, from start to end, in about 20
 minutes. ``--methods slow_link`` repeats one; ``--methods`` alone trains nothing. Results are merged into
-``docs/images/loss_at_20_mbit.json``; the picture next to it and the table in ``docs/slow_links.md`` are drawn from that file.
+``docs/results/slow_link.json``; the picture and the tables of the docs are drawn from that file.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from benchmarks import whole_runs
+from benchmarks import published, tables, whole_runs
 from benchmarks.whole_runs import ROOT, Result, duration, megabytes
 
 MBIT, STEPS = 20.0, 400
-RESULTS = ROOT / "docs" / "images" / "loss_at_20_mbit.json"
+RESULTS = ROOT / "docs" / "results" / "slow_link.json"
+PICTURE = ROOT / "docs" / "images" / "loss_at_20_mbit.png"
 TRAINING = [
     *("-c", "llm/ddp", "--model.n_embd=144", "--model.lr=3e-3"),
     *(f"--trainer.max_steps={STEPS}", f"--trainer.val_check_interval={STEPS // 10}"),
@@ -53,25 +54,6 @@ def picture(results: dict[str, Result]) -> Figure:
     return figure
 
 
-def table(results: dict[str, Result]) -> str:
-    """One row per method."""
-    rows = [["method", "steps", "validation loss", "whole command", "sent by a node's interface"]]
-    rows[0] += ["`comm/total_bytes`", "load"]
-    for name, result in results.items():
-        loss, sent = result["validations"][-1]["val/loss"], [megabytes(result[key]) for key in ("sent", "counted")]
-        rows.append(
-            [
-                f"`{name.removesuffix('_longer')}`",
-                str(result["steps"]),
-                f"{loss:.3f}",
-                duration(result["seconds"]),
-                *sent,
-                f"{result['load']}",
-            ]
-        )
-    return whole_runs.markdown(rows)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--methods", nargs="*", choices=list(METHODS), default=list(METHODS))
@@ -82,12 +64,10 @@ def main() -> None:
     for name in args.methods:
         whole_runs.keep(args.json, {name: whole_runs.fit([*TRAINING, *METHODS[name]], MBIT)})
     results = whole_runs.read(args.json)
-    print(table(results))
-    picture(results).savefig(args.json.with_suffix(".png"), dpi=130)
+    print(published.small_gpt(results).markdown())
+    picture(results).savefig(PICTURE if args.json == RESULTS else args.json.with_suffix(".png"), dpi=130)
     if args.json == RESULTS:
-        whole_runs.replace_table(
-            ROOT / "docs" / "measurements" / "slow_links.md", "benchmarks.slow_link", table(results)
-        )
+        tables.write()
 
 
 if __name__ == "__main__":

@@ -93,17 +93,3 @@ def megabytes(by_node: Sequence[int | None]) -> str:
     """The bytes of the node that has sent most; DDP's are not counted by the package."""
     known = [count for count in by_node if count is not None]
     return f"{max(known) / 1e6:,.1f} MB" if known else ""
-
-
-def markdown(rows: Sequence[Sequence[str]]) -> str:
-    """A table; the first row is its head."""
-    lines = [f"| {' | '.join(row)} |" for row in rows]
-    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
-
-
-def replace_table(page: Path, name: str, table: str) -> None:
-    """Put a table between the comments ``<!-- NAME -->`` and ``<!-- end -->`` of a page."""
-    before, mark, rest = page.read_text().partition(f"<!-- {name} -->")
-    if not mark:
-        raise SystemExit(f"{page} has no comment <!-- {name} -->")
-    page.write_text(f"{before}{mark}\n\n{table}\n\n{rest[rest.index('<!-- end -->') :]}")

@@ -7,8 +7,8 @@
 * Time of a step and peak memory on the byte GPT in bfloat16, compiled, compared with Lightning's DDP.
 * CR-Net and the dense model of 130 million parameters.
 
-It prints a table, writes ``docs/gpu.json``, and draws the page ``docs/gpu.md`` from it. ``--device cpu`` runs the same in small,
-and writes nothing; nor does ``--rows``.
+It prints a table, writes ``docs/measurements/gpu.json``, and draws the page ``docs/measurements/gpu.md`` from it. ``--device
+cpu`` runs the same in small, and writes nothing; nor does ``--rows``.
 """
 
 from __future__ import annotations
