@@ -58,7 +58,7 @@ bench: $(STAMP)  ## step times and bytes beside DDP's, also behind 100 and 20 Mb
 	$(BIN)/python -m benchmarks.powersgd
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.budgets --steps 60 --every 20
 
-gpu: $(STAMP)  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/gpu.md
+gpu: $(STAMP)  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/measurements/gpu.md
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)
 
 docs: $(STAMP)  ## the documentation as a site, in site/

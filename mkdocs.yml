@@ -42,7 +42,7 @@ plugins:
         command_line.md: reference/command_line.md
         compressor_speed.md: measurements/compressor_speed.md
         cookbook.md: components/index.md
-        corrections.md: methods/gossip.md
+        corrections.md: components/corrections.md
         custom_components.md: components/custom.md
         elastic.md: guides/failures.md
         emulated_links.md: guides/two_machines.md
@@ -162,6 +162,7 @@ nav:
       - Combine: components/combine.md
       - Outer optimizer: components/outer.md
       - Apply: components/apply.md
+      - Corrections: components/corrections.md
       - Custom components: components/custom.md
       - Without Lightning: components/bare_torch.md
       - Architecture: architecture.md
@@ -169,6 +170,7 @@ nav:
       - Strategies, plans, data: reference/api.md
       - Methods: reference/api_methods.md
       - Components: reference/api_components.md
+      - All plans: reference/plans.md
       - Command line: reference/command_line.md
       - Recipes: reference/recipes.md
       - Files and limits: reference/files.md
@@ -178,10 +180,19 @@ nav:
       - Tested against DDP: reference/works_as_with_ddp.md
       - Coming from other libraries: reference/coming_from.md
   - Measurements:
+      - measurements/index.md
       - Slow links: measurements/slow_links.md
+      - Local updates: measurements/local_updates.md
       - Compressed gradients: measurements/compression.md
       - Speed of compressors: measurements/compressor_speed.md
       - Memory and checkpoints: measurements/memory.md
+      - Gossip: measurements/gossip.md
+      - Slow and failing ranks: measurements/failures.md
+      - Sharding and pipelines: measurements/model_parallel.md
+      - Low-rank models: measurements/lowrank.md
+      - Forward passes only: measurements/forward_only.md
+      - Bilevel and min-max: measurements/bilevel.md
+      - Recipes: measurements/recipes.md
       - Planner: measurements/planner.md
       - Shared bucket: measurements/shared_bucket.md
       - Privacy: measurements/privacy.md

@@ -1,16 +1,21 @@
-"""Build hooks of the documentation: fences without the tests' marker, the reference, tables and pictures of topologies."""
+"""Build hooks of the documentation: fences without the tests' marker, the reference of API, commands and topologies."""
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import inspect
+import io
+import os
 import re
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 TABLE = "<!-- the table of all topologies -->"
 PICTURES = "<!-- the pictures of all topologies -->"
+COMMANDS = "<!-- the help of all commands -->"
 FOLDER = "pictures"
 WITH_METHODS = ("plan", "engine", "simulate", "forecast", "comm", "zeroth_order")
 """Modules with classes that users call methods of; of others the arguments are enough."""
@@ -32,6 +37,8 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     """Make ``python no-run`` an ordinary Python block (Python-Markdown knows fences with one word only); fill markers."""
     if TABLE in markdown or PICTURES in markdown:
         markdown = filled(markdown)
+    if COMMANDS in markdown:
+        markdown = markdown.replace(COMMANDS, commands())
     markdown = re.sub(r"^::: (\S+)$", lambda line: reference(line[1]), markdown, flags=re.MULTILINE)
     return markdown.replace("```python no-run\n", "```python\n")
 
@@ -39,6 +46,23 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 def on_page_content(html: str, **_: object) -> str:
     """Leave the role out of references in docstrings, and the module: ``:class:`~a.b.C` `` becomes ``C``."""
     return re.sub(r":\w+:<code>~?[\w.]*?(\w+)</code>", r"<code>\1</code>", html)
+
+
+def commands() -> str:
+    """The overview of ``dopt``, and a section with the help of each command that is not Lightning's."""
+    import lightning_dopt_command as dopt
+
+    sections = [f"## Commands\n\n```text\n{dopt.HELP}\n```"]
+    for name in sorted(set(dopt.COMMANDS) - {*dopt.LIGHTNING, "list"}):
+        printed = io.StringIO()
+        with mock.patch.dict(os.environ, COLUMNS="110"), contextlib.redirect_stdout(printed):
+            try:
+                dopt.main([name, "--help"])
+            except SystemExit as end:
+                if end.code:
+                    raise
+        sections.append(f"## `dopt {name}`\n\n```text\n{printed.getvalue().strip()}\n```")
+    return "\n\n".join(sections)
 
 
 def reference(module: str) -> str:
@@ -55,7 +79,7 @@ def reference(module: str) -> str:
 
 
 def explains(value: object) -> bool:
-    """Whether it is a class or a function with a docstring."""
+    """Return whether it is a class or a function with a docstring."""
     return (inspect.isclass(value) or inspect.isroutine(value)) and bool(value.__doc__)
 
 

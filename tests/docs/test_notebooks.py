@@ -1,14 +1,16 @@
-"""The notebooks of the documentation run in a kernel, as their readers run them."""
+"""The notebooks of the documentation run: in a kernel if they start processes from it, or with ``FULL=1``."""
 
 from __future__ import annotations
 
 import json
 import os
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from tests.support.forked import run
 from tests.support.full import FULL
 
 NOTEBOOKS = sorted((Path(__file__).parents[2] / "docs" / "notebooks").glob("*.ipynb"))
@@ -31,6 +33,11 @@ def test_notebook_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert text.count(long) == 1
         text = text if FULL else text.replace(long, short)
     notebook = nbformat.reads(text, 4)
+    if not FULL and ".fit(" not in text:  # a new kernel imports for ten seconds
+        script = tmp_path / "cells.py"
+        script.write_text("\n".join(cell.source for cell in notebook.cells if cell.cell_type == "code"))
+        run([sys.executable, script], tmp_path, os.environ | {"MPLBACKEND": "Agg"})
+        return
     client = nbclient.NotebookClient(notebook, timeout=200, resources={"metadata": {"path": str(tmp_path)}})
     with tempfile.TemporaryDirectory() as sockets:  # ranks of other tests can take a port before the kernel binds it
         client.config.KernelManager.merge({"transport": "ipc", "ip": f"{sockets}/kernel"})

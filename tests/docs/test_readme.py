@@ -23,11 +23,11 @@ DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
 
 
 def test_readme_has_the_blocks_tested_here() -> None:
-    assert len(blocks("python")) == 3
+    assert len(blocks("python")) == 2
     assert len(blocks("yaml")) == 1
 
 
-@pytest.mark.parametrize("index", range(3))
+@pytest.mark.parametrize("index", range(2))
 def test_python_block_runs_as_a_script(index: int, tmp_path: Path) -> None:
     script = tmp_path / "example.py"
     script.write_text(blocks("python")[index])
@@ -46,7 +46,7 @@ def test_commands_of_the_readme_exist(tmp_path: Path) -> None:
     lines = [line for block in blocks("sh") for line in block.splitlines() if line.startswith("dopt ")]
     commands = [re.split(r"\s+#", line)[0].split()[1:] for line in lines]
     (tmp_path / "config.yaml").write_text(blocks("yaml")[0])
-    assert {c[0] for c in commands} == {"fit", "recipes", "export", "list", "describe", "topology", "simulate", "tune"}
+    assert {c[0] for c in commands} == {"fit", "recipes", "export", "list", "simulate", "tune"}
     for command in commands:
-        if command[0] in ("recipes", "describe", "topology", "simulate", "tune"):
+        if command[0] in ("recipes", "simulate", "tune"):
             run([*DOPT, *command], tmp_path, ENVIRONMENT)

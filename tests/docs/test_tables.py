@@ -17,6 +17,12 @@ def test_no_table_is_stale(page):
     assert tables.filled(text) == text, "run python -m benchmarks.tables"
 
 
+@pytest.mark.parametrize("page", sorted(tables.DOCS.glob("measurements/*.md")), ids=lambda page: page.stem)
+def test_no_measurement_is_typed_into_its_page(page):
+    if page.stem not in ("index", "gpu"):  # a list of pages; written by `make gpu` from its own file
+        assert "\n|" not in tables.MARKED.sub("", page.read_text())
+
+
 def test_a_table_follows_its_file(tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "RESULTS", tmp_path)
     (tmp_path / "speed.json").write_text(json.dumps({"small": FOUND}))

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import importlib.util
 import re
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
+from docs import hooks
 from lightning_dopt.topology import by_name, gallery, names, summary
 
 DOCS = Path(__file__).parents[2] / "docs"
-
-
-def hooks() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("docs_hooks", DOCS / "hooks.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def test_the_table_has_a_row_per_name_and_a_cell_per_size() -> None:
@@ -36,15 +26,14 @@ def test_the_table_has_a_row_per_name_and_a_cell_per_size() -> None:
 
 
 def test_the_page_is_filled() -> None:
-    module = hooks()
     page = (DOCS / "reference" / "topologies.md").read_text()
-    assert page.count(module.TABLE) == page.count(module.PICTURES) == 1
-    found = module.on_page_markdown(page)
-    assert module.TABLE not in found
-    assert module.PICTURES not in found
+    assert page.count(hooks.TABLE) == page.count(hooks.PICTURES) == 1
+    found = hooks.on_page_markdown(page)
+    assert hooks.TABLE not in found
+    assert hooks.PICTURES not in found
     shown = re.findall(r"!\[(\w+)\]\(\.\./pictures/(\w+)\.svg\)", found)
     assert [a for a, _ in shown] == [b for _, b in shown] == names()
-    assert "python no-run" not in module.on_page_markdown("```python no-run\npass\n```\n")
+    assert "python no-run" not in hooks.on_page_markdown("```python no-run\npass\n```\n")
 
 
 def test_pictures_are_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
