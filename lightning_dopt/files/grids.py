@@ -1,0 +1,162 @@
+"""Small tables of numbers, such as a matrix or a list of weights, with or without names for rows and columns."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from lightning_dopt.files.numbers import NumberStyle, is_number
+from lightning_dopt.files.tables import split
+from lightning_dopt.files.text import File, FileError, first_line, lines, read_bytes, read_text, suffix
+
+_COMMENT = re.compile(r"^\s*(\"?#|%|//|sep=.\s*$).*|\s#.*|\s\{\}\s*$")  # networkx writes {} after each edge
+_WORD = re.compile(r'"[^"]*"|[^ \t\n]+')
+
+
+@dataclass(frozen=True)
+class Grid:
+    """Rows of numbers; they may differ in length."""
+
+    rows: list[list[float]]
+    places: list[str]
+    """Where each row is, such as ``line 3``."""
+    header: list[str] = field(default_factory=list)
+    """The cells of the last line of text above the rows."""
+    names: list[str] = field(default_factory=list)
+    """The text that each row begins with, if all do."""
+    texts: list[str] = field(default_factory=list)
+    """Each row as it is written, if the file has lines."""
+
+
+def read_grid(file: File, decimal: str | None = None) -> Grid:
+    """Read a ``.npy`` array, ``.json`` lists, or text with commas, semicolons, tabs, bars or spaces between numbers.
+
+    Args:
+        file: See :func:`lines`. In text, titles, a header, empty rows and comments after ``#`` are left out.
+        decimal: The decimal mark by which ``1,200`` is read, if neither other numbers nor semicolons show it.
+
+    Raises:
+        FileError: as :func:`lines`, or a cell is no number.
+    """
+    if suffix(file) == ".npy":
+        return _of_lists(file, _array(file))
+    if suffix(file) == ".json":
+        return _of_lists(file, _json(file))
+    return _of_text(file, decimal)
+
+
+def _array(file: File) -> Any:
+    content = read_bytes(file)
+    if not content.startswith(b"\x93NUMPY"):
+        raise FileError(f"{file}: must contain rows of numbers; this is no file of numpy.save")
+    try:
+        return np.load(io.BytesIO(content), allow_pickle=False).tolist()
+    except (ValueError, EOFError, MemoryError) as error:
+        raise FileError(f"{file}: must contain rows of numbers; {first_line(error)}") from error
+
+
+def _json(file: File) -> Any:
+    try:
+        return json.loads(read_text(file))
+    except (json.JSONDecodeError, RecursionError) as error:
+        raise FileError(f"{file}: must contain rows of numbers; {first_line(error)}") from error
+
+
+def _of_lists(file: File, value: Any) -> Grid:
+    header = []
+    if isinstance(value, dict) and isinstance(edges := value.get("edges", value.get("links")), list):  # of networkx
+        if value.get("directed"):
+            raise FileError(f"{file}: the graph is directed; use Directed for one-way links")
+        header = ["source", "target"]
+        value = [[edge.get(end) for end in header] if isinstance(edge, dict) else edge for edge in edges]
+    if not isinstance(value, list):
+        raise FileError(f"{file}: must contain rows of numbers; this is no list")
+    rows = []
+    for number, row in enumerate(value, 1):
+        try:
+            rows.append([float(cell) for cell in (row if isinstance(row, list) else [row])])
+        except (TypeError, ValueError, OverflowError):
+            raise FileError(f"{file}, entry {number}: must contain numbers, not {str(row)[:60]}") from None
+    return Grid(rows, [f"entry {number}" for number in range(1, len(rows) + 1)], header)
+
+
+def _of_text(file: File, decimal: str | None) -> Grid:
+    texts = {number: _COMMENT.sub("", line).rstrip("\n") for number, line in enumerate(lines(file), 1)}
+    found = {number: cells for number, text in texts.items() if (cells := _cells(text))}
+    margin = min((next(k for k, cell in enumerate(cells) if cell) for cells in found.values()), default=0)
+    found = {number: cells[margin:] for number, cells in found.items()}
+    last = list(found.values())[-2:]
+    named = bool(last) and len(last[-1]) > 1 and not any(_is_value(cells[0]) for cells in last)
+    header: list[str] = []
+    for number, cells in list(found.items())[:-1]:
+        if not _is_title(cells, len(last[-1]), named):
+            break
+        header = found.pop(number)
+    names = [cells.pop(0) for cells in found.values()] if named else []
+    delimiter = ";" if any(";" in texts[number] for number in found) else ""
+    style = NumberStyle.of((cell for cells in found.values() for cell in cells), delimiter)
+    if style.decimal is None and any("," in cell for cells in found.values() for cell in cells):
+        style = NumberStyle(decimal)
+    rows = [[_number(cell, style, f"{file}, line {number}") for cell in cells] for number, cells in found.items()]
+    return Grid(rows, [f"line {number}" for number in found], header, names, [texts[k].strip() for k in found])
+
+
+def _cells(line: str) -> list[str]:
+    """Split a line at its strongest delimiter; a comma is a decimal mark where there is another one."""
+    bare = re.sub(r'"[^"]*"', "x", line).strip()
+    delimiter = next((each for each in ";|" if each in bare), None)
+    if delimiter is None and "," in bare and (re.search(r"(^|\D),|,(\D|$)", bare) or not _has_spaces(bare)):
+        delimiter = ","
+    if delimiter is None:
+        # Tabs may align numbers, so empty cells between them mean nothing, but for the corner above names of rows.
+        words = [word.strip('"') for word in _WORD.findall(line)]
+        if "\t" in bare and not all(map(is_number, words)):
+            words = [cell for cell in split(line, "\t") if cell]
+        cells = words
+    else:
+        cells = split(line, delimiter)
+    while cells and not cells[-1]:
+        cells.pop()
+    return cells
+
+
+def _has_spaces(line: str) -> bool:
+    """Check for spaces or tabs between numbers, unlike those within a name such as ``site 1,300``."""
+    words = line.split()
+    if "\t" in line:
+        return True
+    return len(words) > 1 and all(map(is_number, words[1:])) and (len(words) > 2 or is_number(words[0]))
+
+
+def _is_value(cell: str) -> bool:
+    return is_number(cell) or cell.lower() in ("true", "false")
+
+
+def _is_title(cells: list[str], width: int, named: bool) -> bool:
+    """Check for a title or header above rows of ``width`` cells. A row with a mistyped number is none."""
+    numbers = [_is_value(cell) for cell in cells]
+    if all(numbers):
+        return named
+    words = [re.search(r"[^\W\d]{2}", cell) is not None for cell in cells]
+    if cells[0][:1].isdecimal() and not any(words):
+        return False
+    if len(cells) != width or not cells[0] or 2 * sum(numbers) < len(cells) - named:
+        return True
+    return not named and words[0]  # such as rank,0,1,2
+
+
+def _number(cell: str, style: NumberStyle, place: str) -> float:
+    try:
+        number = style.read(cell)
+    except ValueError as error:
+        raise FileError(f"{place}: {error}") from None
+    if number is not None:
+        return number
+    if cell.lower() in ("true", "false"):
+        return float(cell.lower() == "true")
+    raise FileError(f"{place}: {cell[:40]!r} is no number" if cell else f"{place}: a cell is empty; write 0")

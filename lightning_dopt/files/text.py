@@ -1,0 +1,158 @@
+"""Text in any common compression, encoding and line ending."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import os
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, TextIO
+
+File = str | os.PathLike[str]
+
+COMPRESSED = (".gz", ".bz2", ".xz")
+"""Extensions of compressed files. Readers recognize compression by the content."""
+
+_OPENERS: dict[bytes, Callable[..., Any]] = {
+    rb"\x1f\x8b\x08": gzip.open,
+    rb"BZh\d1AY": bz2.open,
+    rb"\xfd7zXZ": lzma.open,
+}
+_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, which begins with the same bytes
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+    codecs.BOM_UTF8: "utf-8",
+}
+_NOT_TEXT = {
+    rb"PK\x03\x04.{26}[^\0]*/data\.pkl|\x80[\x02-\x05][\x8a\x95}]|.{4}\0{4}\{\"": (
+        "is a checkpoint, not text; to continue a run from it, use --ckpt_path"
+    ),
+    rb"PK\x03\x04|\xd0\xcf\x11\xe0": "is a workbook or an archive, not text; save it as text, or unpack it",
+    rb"\x93NUMPY": "is a numpy array, not text; its name must end in .npy",
+    rb"\{\\rtf": "is rich text (RTF); save it as plain text",
+}
+_START = 512
+_UNDECODED = re.compile("[\udc80-\udcff]")
+
+
+class FileError(ValueError):
+    """A file that cannot be used. The message is one line that begins with the file."""
+
+
+class EncodingError(FileError):
+    """Text in another encoding than the expected one."""
+
+
+class CutOffError(FileError):
+    """A file that ends too early, such as one of a killed program. What was read before it is sound."""
+
+
+def suffix(file: File) -> str:
+    """Return the extension in lower case, without that of a compression: ``".csv"`` for ``LOG.CSV.gz``."""
+    path = Path(file)
+    return Path(path.stem if path.suffix.lower() in COMPRESSED else path.name).suffix.lower()
+
+
+def first_line(error: BaseException) -> str:
+    """Shorten another library's error to its first line."""
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+
+
+def read_bytes(file: File, size: int = -1) -> bytes:
+    """Return the first ``size`` bytes of a file, by default all, after decompression.
+
+    Raises:
+        FileError: the file cannot be read.
+    """
+    with _binary(file) as stream:
+        return stream.read(size)
+
+
+def lines(file: File, encoding: str | None = None) -> Iterator[str]:
+    r"""Yield the lines of a file, each with ``\n`` for its ending; the last one may have none.
+
+    Args:
+        file: It may be compressed, or a pipe.
+        encoding: For files without a byte order mark; ``None`` means UTF-8, or UTF-16 if the first bytes look so.
+
+    Raises:
+        FileError: the file cannot be read, is no text, is cut off, or has another encoding.
+    """
+    with _text(file, encoding) as stream:
+        for number, line in enumerate(stream, 1):
+            yield _checked(line, file, number, stream.encoding)
+
+
+def read_text(file: File, encoding: str | None = None, size: int = -1) -> str:
+    """Return the :func:`lines` of a file as one text, or its first ``size`` characters.
+
+    Raises:
+        FileError: see :func:`lines`.
+    """
+    with _text(file, encoding) as stream:
+        text = stream.read(size + 1 if size >= 0 else -1)  # one more for a byte order mark
+        return _checked(text, file, 1, stream.encoding)[: size if size >= 0 else None]
+
+
+def _checked(text: str, file: File, line: int, encoding: str) -> str:
+    """Return decoded text that starts at ``line`` without byte order marks, which concatenated files have within, too."""
+    if "\0" in text:
+        before, _, after = text.partition("\0")
+        kind = FileError if after.strip("\0") else CutOffError  # a crash leaves zeros at the end of a file
+        line += before.count("\n")
+        raise kind(f"{file}, line {line}: has a NUL character; is it a binary or damaged file?")
+    if text.isascii():
+        return text
+    if undecoded := _UNDECODED.search(text):
+        line += text.count("\n", 0, undecoded.start())
+        raise EncodingError(f"{file}, line {line}: not {encoding.upper()} text; save the file as UTF-8")
+    return text.removeprefix("\ufeff").replace("\n\ufeff", "\n")
+
+
+@contextmanager
+def _binary(file: File) -> Iterator[io.BufferedReader]:
+    """Open a file once, since it may be a pipe, and decompress it."""
+    try:
+        with ExitStack() as stack:
+            stream = stack.enter_context(Path(file).expanduser().open("rb"))
+            start = stream.peek(_START)
+            opener = next((opener for magic, opener in _OPENERS.items() if re.match(magic, start)), None)
+            yield stream if opener is None else stack.enter_context(opener(stream))
+    except EOFError as error:
+        raise CutOffError(f"{file}: cannot be read: {first_line(error)}") from error
+    except (OSError, zlib.error, lzma.LZMAError) as error:
+        raise FileError(f"{file}: cannot be read: {getattr(error, 'strerror', '') or first_line(error)}") from error
+
+
+@contextmanager
+def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
+    with _binary(file) as stream:
+        start = stream.peek(_START)[:_START]
+        for magic, cause in _NOT_TEXT.items():
+            if re.match(magic, start, re.DOTALL):
+                raise FileError(f"{file}: {cause}")
+        try:
+            with io.TextIOWrapper(stream, _encoding(start, encoding), errors="surrogateescape") as text:
+                yield text
+        except UnicodeError as error:
+            kind = CutOffError if "truncated" in str(error) else EncodingError
+            raise kind(f"{file}: cannot be read: {first_line(error)}") from error
+
+
+def _encoding(start: bytes, given: str | None) -> str:
+    marked = next((name for mark, name in _MARKS.items() if start.startswith(mark)), given)
+    if marked is not None:
+        return marked
+    start = start[:64].rstrip(b"\0")
+    if start[1::2].count(0) > len(start) / 4:
+        return "utf-16-le"
+    return "utf-16-be" if start[::2].count(0) > len(start) / 4 else "utf-8"

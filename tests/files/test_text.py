@@ -1,0 +1,86 @@
+"""One text however it is saved, numbers in each style, folders without litter, and errors with their place."""
+
+import gzip
+import io
+import os
+import re
+
+import pytest
+import torch
+
+from lightning_dopt.files import CutOffError, FileError, NumberStyle, lines, read_text, read_yaml, suffix, walk
+from tests.support.saved import SAVED, write
+
+TEXT = "size: Größe\n\nlast: 1\n"
+
+
+@pytest.mark.parametrize("saved", SAVED)
+def test_the_same_text_however_it_is_saved(saved, tmp_path):
+    file = write(tmp_path / "a", SAVED[saved](TEXT))
+    assert list(lines(file)) == TEXT.splitlines(keepends=True)
+    assert (read_text(file), read_text(file, size=8)) == (TEXT, TEXT[:8])
+    assert read_yaml(file) == {"size": "Größe", "last": 1}
+
+
+def test_a_pipe_is_read_once():
+    source, sink = os.pipe()
+    os.write(sink, SAVED["gzip"](TEXT))
+    os.close(sink)
+    assert read_text(f"/dev/fd/{source}") == TEXT
+    os.close(source)
+
+
+def checkpoint(**options):
+    stream = io.BytesIO()
+    torch.save({"state_dict": {}}, stream, **options)
+    return stream.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("content", "kind", "said"),
+    [
+        ("a\nfür\n".encode("latin-1"), FileError, ", line 2: not UTF-8 text; save the file as UTF-8"),
+        (b"a long line\nb\0c\n", FileError, ", line 2: has a NUL character"),
+        (b"a\nb" + bytes(99), CutOffError, ", line 2: has a NUL character"),
+        (gzip.compress(TEXT.encode())[:-9], CutOffError, ": cannot be read: Compressed file ended"),
+        (TEXT.encode("utf-16")[:-1], CutOffError, ": cannot be read"),
+        (checkpoint(), FileError, ": is a checkpoint"),
+        (checkpoint(_use_new_zipfile_serialization=False), FileError, ": is a checkpoint"),
+        (b"PK\x03\x04" + bytes(40), FileError, ": is a workbook or an archive"),
+    ],
+    ids=range(8),
+)
+def test_an_error_names_file_place_and_cause(content, kind, said, tmp_path):
+    file = write(tmp_path / "a", content)
+    for read in (read_text, lambda file: list(lines(file))):
+        with pytest.raises(kind, match=f"^{re.escape(f'{file}{said}')}.*\\Z"):
+            read(file)
+
+
+@pytest.mark.parametrize(
+    ("cells", "delimiter", "numbers"),
+    [
+        (["1.200", "3"], ",", [1.2, 3]),
+        (["1,200", "2.5"], ",", [1200, 2.5]),
+        (["1,200", "2,5", "1.200"], "\t", [1.2, 2.5, 1200]),
+        (["1,200"], ";", [1.2]),
+        (["1.200", "1.200.000"], ";", [1200, 1200000]),
+        (["1.234,5", "1,5E-03", "\u22122,5"], ";", [1234.5, 0.0015, -2.5]),
+        (["1\u00a0200", "1'200.5", "25%", "1/4", "x", "1.2.3", ""], ",", [1200, 1200.5, 0.25, 0.25, None, None, None]),
+    ],
+)
+def test_numbers_are_read_in_the_style_of_their_file(cells, delimiter, numbers):
+    assert list(map(NumberStyle.of(cells, delimiter).read, cells)) == numbers
+
+
+def test_a_number_with_two_meanings_is_refused():
+    with pytest.raises(ValueError, match=r"'1,200' may be 1200 or 1\.2"):
+        NumberStyle.of(["1,200", "7"], "\t").read("1,200")
+
+
+def test_a_folder_without_hidden_files_and_circles(tmp_path):
+    root = tmp_path / ".hidden itself"
+    for name in ("b/A.TXT.gz", "a.txt", ".DS_Store", "._a.txt", "a.txt~", "__MACOSX/a.txt", "b/Thumbs.db", "~$a.txt"):
+        write(root / name, "")
+    (root / "b" / "up").symlink_to(root)
+    assert [(file.name, suffix(file)) for file in walk(root)] == [("a.txt", ".txt"), ("A.TXT.gz", ".txt")]
