@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import Literal
 
@@ -157,13 +157,19 @@ class TwoPhase:
             self.relay.sent(own, self.state)
         return packed
 
-    def sent_bytes(self, rank: int) -> tuple[int, int]:
-        """Return the bytes that a rank sends in the first and in the second phase."""
+    @cached_property
+    def loads(self) -> list[tuple[int, int]]:
+        """The bytes that each rank sends in the first and in the second phase."""
         first, second = (
             [chunk.nbytes + self.checksum_bytes if chunk.nbytes else 0 for chunk in chunks]
             for chunks in (self.chunks, self.results)
         )
-        return sum(first) - first[rank], (self.size - 1) * second[rank]
+        total = sum(first)
+        return [(total - own, (self.size - 1) * result) for own, result in zip(first, second, strict=True)]
+
+    def sent_bytes(self, rank: int) -> tuple[int, int]:
+        """Return the bytes that a rank sends in the first and in the second phase."""
+        return self.loads[rank]
 
 
 def _repacked(chunk: Chunk, codec: Compressor) -> Chunk:
@@ -189,9 +195,10 @@ def _chunks(
         return [Chunk(a, b, None, (b - a) * itemsize) for a, b in _even(total, n)]
     scale = memory.scale if memory is not None else None
     if len(parts) == 1 and not parts[0][0].layerwise:
+        packing_of = cache(lambda length: Packing([(parts[0][0], [0])], [(length,)], scale))  # few lengths occur
         found = []
         for first, last in _even(total, n):
-            packing = Packing([(parts[0][0], [0])], [(last - first,)], scale)
+            packing = packing_of(last - first)
             found.append(Chunk(first, last, packing, packing.nbytes if last > first else 0))
         return found
     return _whole_tensors(parts, shapes, scale, n)
@@ -210,18 +217,22 @@ def _whole_tensors(
     """Assign tensors to ranks in order, so that each rank gets about ``1 / n`` of the bytes."""
     codec_of = {i: codec for codec, members in parts for i in members}
     cost = [codec_of[i].payload_bytes(shape) for i, shape in enumerate(shapes)]
-    owner, before, total = [], 0, max(1, sum(cost))
-    for nbytes in cost:
-        owner.append(min(n - 1, (2 * before + nbytes) * n // (2 * total)))
+    owned: dict[int, list[int]] = {}
+    before, total = 0, max(1, sum(cost))
+    for i, nbytes in enumerate(cost):
+        owned.setdefault(min(n - 1, (2 * before + nbytes) * n // (2 * total)), []).append(i)
         before += nbytes
     found, start = [], 0
     for j in range(n):
-        mine = [i for i, o in enumerate(owner) if o == j]
+        if j not in owned:
+            found.append(Chunk(start, start, None, 0))
+            continue
+        mine = owned[j]
         place = {i: k for k, i in enumerate(mine)}
         kept = [(codec, [place[i] for i in members if i in place]) for codec, members in parts]
         last = start + sum(numel(shapes[i]) for i in mine)
-        packing = Packing([(c, m) for c, m in kept if m], [shapes[i] for i in mine], scale) if mine else None
-        found.append(Chunk(start, last, packing, packing.nbytes if packing is not None else 0))
+        packing = Packing([(c, m) for c, m in kept if m], [shapes[i] for i in mine], scale)
+        found.append(Chunk(start, last, packing, packing.nbytes))
         start = last
     return found
 
@@ -308,5 +319,5 @@ def _ms(seconds: float) -> str:
 
 def busiest(two_phase: TwoPhase, nbytes: int) -> dict[str, int]:
     """Return the most bytes that any rank sends for one message of ``nbytes``, by transport."""
-    phases = max(sum(two_phase.sent_bytes(rank)) for rank in range(two_phase.size))
+    phases = max(map(sum, two_phase.loads))
     return {"all_gather": all_gather_bytes(nbytes, two_phase.size), "two_phase": phases}

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import zip_longest
 
 import torch
 from torch import Tensor
 
+from lightning_dopt.combine import Combine
 from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes
 from lightning_dopt.comm.link import Link, one_per_rank, slowest
-from lightning_dopt.compress.base import Shape
+from lightning_dopt.compress.base import Codec, Shape
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.forecast.cost import Shapes
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatTensors, buckets
-from lightning_dopt.transport import TwoPhase, busiest, choose
+from lightning_dopt.topology.base import Topology
+from lightning_dopt.transport import TwoPhase, choose, sums
+
+_ROUNDS = 64
+"""Rounds in which a changing graph must keep its degree."""
 
 
 @dataclass(frozen=True)
@@ -53,28 +60,29 @@ def closed_form(
         ``None`` where there is no simple formula: schedules without a fixed rate, unequal bytes of the ranks, codecs that are
         summed over several rounds, combines that send more than a message, neighbors with unequal links, sites.
     """
-    links = one_per_rank("closed_form", link, n) or []
+    links = [link] if isinstance(link, Link) else one_per_rank("closed_form", link, n) or []
     common = slowest(links)
-    if len(set(map(repr, links))) > 1 and not all(sync.topology.is_mean(n) for sync in plan):
+    if not all(sync.topology.is_mean(n) for sync in plan) and any(each != links[0] for each in links):
         return None
     step = float(step_seconds) if isinstance(step_seconds, (int, float)) else max(step_seconds)
-    nbytes, waiting, busy = [0.0] * n, 0.0, 0.0
+    nbytes, waiting, busy = torch.zeros(1, dtype=torch.float64), 0.0, 0.0
     for sync in plan:
-        rate, messages = sync.when.rate, _messages(sync, n, shapes, common)
+        rate = sync.when.rate
+        messages = None if rate is None else _messages(sync, n, shapes, common)
         if rate is None or messages is None:
             return None
         for sent, _ in messages:
-            nbytes = [total + rate * own for total, own in zip(nbytes, sent, strict=True)]
+            nbytes = nbytes + rate * sent
         phases = [sum(each) for each in zip_longest(*(spans for _, spans in messages), fillvalue=0.0)]
         delay = round(1 / rate) if rate and sync.apply.at_next_send else sync.apply.delay
         ends = [-(-delay * (k + 1) // len(phases)) for k in range(len(phases))]  # the steps at which ranks wait
         for span, start, end in zip(phases, [0, *ends], ends, strict=False):
             waiting += rate * max(0.0, span - (end - start) * step)
         busy += rate * sum(phases)
-    return ClosedForm(max(nbytes), max(step + waiting, busy))
+    return ClosedForm(nbytes.max().item(), max(step + waiting, busy))
 
 
-def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[list[int], list[float]]] | None:
+def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[Tensor | int, list[float]]] | None:
     """The messages of one round: the bytes that each rank sends, and the seconds of each phase of the transfer."""
     if n == 1 or sync.what.slot == "buffers":
         return []
@@ -84,31 +92,53 @@ def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[list
         return None
     names = sync.what.select({k: math.prod(s) for k, s in shapes.items()})
     flat = FlatTensors({name: torch.empty(tuple(shapes[name]), device="meta") for name in names})
+    parts = [part for lane in flat.select(names) for part in buckets(lane, sync.what.bucket_mb * 1e6)]
     found = []
-    for lane in flat.select(names):
-        for part in buckets(lane, sync.what.bucket_mb * 1e6):
-            message = _message(sync, n, [field.shape for field in part.fields], part.live, link)
-            if message is None:
-                return None
-            found.append(message)
+    for fields, count in Counter(tuple(tuple(field.shape) for field in part.fields) for part in parts).items():
+        message = _message(sync, n, fields, link)
+        if message is None:
+            return None
+        sent, spans = message
+        found.append((count * sent, [count * span for span in spans]))
     return found
 
 
-def _message(sync: Sync, n: int, shapes: list[Shape], like: Tensor, link: Link) -> tuple[list[int], list[float]] | None:
-    """One message of tensors with these shapes, which lie in ``like``; ``None`` where there is no simple formula."""
+def _message(sync: Sync, n: int, shapes: tuple[Shape, ...], link: Link) -> tuple[Tensor | int, list[float]] | None:
+    """One message of tensors with these shapes; ``None`` where there is no simple formula."""
     codec, _ = as_compressor(sync.codec)
-    parts = codec.parts(shapes)
-    nbytes = Packing(parts, shapes).nbytes
+    nbytes = Packing(codec.parts(shapes), shapes).nbytes
     if not sync.topology.is_mean(n):
-        degrees = {len(sync.topology.receivers(n, rank, 0)) for rank in range(n)}
-        sent = nbytes * max(degrees)
-        return ([sent] * n, [link.exchange(sent)]) if len(degrees) == 1 else None
-    legs = TwoPhase(sync.codec, parts, shapes, like, n, 0, results=sync.combine.results)
-    way, _ = choose(sync.transport, sync.codec, sync.combine, n, like.nbytes, busiest(legs, nbytes), link)
+        degree = _degree(sync.topology, n)
+        return None if degree is None else (nbytes * degree, [link.exchange(nbytes * degree)])
+    way = sync.transport
+    if way == "auto" and sums(sync.codec, sync.combine):
+        way = "all_reduce"
+    if way == "auto":
+        dense = 4 * sum(map(math.prod, shapes))
+        phases = int(_loads(sync.codec, sync.combine, shapes, n).sum(1).max())
+        each = {"all_gather": all_gather_bytes(nbytes, n), "two_phase": phases}
+        way = choose(way, sync.codec, sync.combine, n, dense, each, link)[0]  # type: ignore[assignment]
     if way == "all_reduce":
         whole = codec.exact  # others are summed in several parts
-        return ([all_reduce_bytes(nbytes, n)] * n, [link.all_reduce(nbytes, n)]) if whole else None
+        return (all_reduce_bytes(nbytes, n), [link.all_reduce(nbytes, n)]) if whole else None
     if way == "all_gather":
-        return [all_gather_bytes(nbytes, n)] * n, [link.all_gather(nbytes, n)]
-    pairs = [legs.sent_bytes(rank) for rank in range(n)]
-    return [sum(pair) for pair in pairs], [link.exchange(max(map(max, pairs)))] * 2
+        return all_gather_bytes(nbytes, n), [link.all_gather(nbytes, n)]
+    loads = _loads(sync.codec, sync.combine, shapes, n)
+    return loads.sum(1), [link.exchange(int(loads.max()))] * 2
+
+
+@lru_cache(maxsize=16)  # plans that differ in their schedules have the same messages
+def _loads(codec: Codec, combine: Combine, shapes: tuple[Shape, ...], n: int) -> Tensor:
+    """The bytes that each rank sends in each of two phases, of shape (n, 2)."""
+    like = torch.empty(sum(map(math.prod, shapes)), device="meta")
+    phases = TwoPhase(codec, as_compressor(codec)[0].parts(shapes), shapes, like, n, 0, results=combine.results)
+    return torch.tensor(phases.loads, dtype=torch.float64)
+
+
+def _degree(topology: Topology, n: int) -> int | None:
+    """The number of receivers, if it is the same for all ranks in the first round, and for rank 0 in the following ones."""
+    degree = len(topology.receivers(n, 0, 0))
+    if any(len(topology.receivers(n, rank, 0)) != degree for rank in range(n)):
+        return None
+    rounds = range(min(topology.period(n) or 4, _ROUNDS))
+    return degree if all(len(topology.receivers(n, 0, round_)) == degree for round_ in rounds) else None

@@ -36,15 +36,19 @@ class _Transfer(Pending):
         """See :meth:`Pending.wait`."""
         count = len(self.world.ranks)
         began, seconds = (x if len(x) == count else x * count for x in (self.began, self.seconds))
-        latest = max(began)
-        longest = max(seconds)
+        uniform = self.world.uniform
+        latest: dict[int, tuple[float, float]] = {}  # ranks that wait for the same others share one list of them
         for i, rank in enumerate(self.world.ranks):
-            ends = None if self.sources is None else (i, *self.sources[i])
-            ready = latest if ends is None else max(began[j] for j in ends)
-            span = seconds[i]
-            if not self.world.uniform:
-                span = longest if ends is None else max(seconds[j] for j in ends)
-            rank.clock.wait(ready + span)
+            ends = None if self.sources is None else self.sources[i]
+            if id(ends) not in latest:
+                latest[id(ends)] = _most(began, ends), 0.0 if uniform else _most(seconds, ends)
+            ready, span = latest[id(ends)]
+            rank.clock.wait(max(ready, began[i]) + max(span, seconds[i]))
+
+
+def _most(times: list[float], ranks: list[int] | None) -> float:
+    """Return the largest time of some ranks; ``None`` means all."""
+    return max(times if ranks is None else map(times.__getitem__, ranks), default=0.0)
 
 
 class AllRanks(World):
@@ -54,7 +58,7 @@ class AllRanks(World):
         super().__init__(0, size)
         known = one_per_rank("forecast", link, size)
         self._common = slowest(known) if known is not None else None
-        self.uniform = known is None or len(set(map(repr, known))) == 1
+        self.uniform = known is None or all(each is known[0] or each == known[0] for each in known)
         self._links = [known[0] if known is not None else Link()] if self.uniform or known is None else known
         self.ranks = [_Rank(LinkClock(each)) for each in self._links]
         self._loads: dict[tuple[int, int], list[tuple[int, list[int]]]] = {}
@@ -124,11 +128,14 @@ class AllRanks(World):
 
     def chunks(self, two_phase: TwoPhase, leg: int, label: str) -> Pending:
         """Send chunks: in the first phase to their owners, in the second from their owners to all."""
-        ranks = range(self.size)
-        sent = [two_phase.sent_bytes(j)[leg] for j in ranks]
-        got = [two_phase.sent_bytes(j)[1 - leg] for j in ranks]
-        filled = [j for j in ranks if two_phase.chunks[j].nbytes]
-        sources = [[i for i in (ranks if leg == 0 and j in filled else filled if leg else []) if i != j] for j in ranks]
+        sent = [load[leg] for load in two_phase.loads]
+        got = [load[1 - leg] for load in two_phase.loads]
+        ranks = list(range(self.size))
+        none: list[int] = []
+        if leg == 0:
+            sources = [ranks if chunk.nbytes else none for chunk in two_phase.chunks]
+        else:
+            sources = [[j for j in ranks if two_phase.chunks[j].nbytes]] * self.size
         seconds = [self._of(rank).exchange(max(pair)) for rank, pair in enumerate(zip(sent, got, strict=True))]
         return self._start(label, sent, seconds, sources)
 
@@ -172,7 +179,7 @@ class AllRows(AllRanks):
 
     def __init__(self, whole: AllRanks, rows: Sequence[Sequence[int]]) -> None:
         World.__init__(self, 0, len(rows[0]))
-        self.all, self._row_of = whole, {rank: row for row in rows for rank in row}
+        self.all, self._row_of = whole, {rank: (row, k) for row in rows for k, rank in enumerate(row)}
         self._common, self._links, self.uniform = whole._common, whole._links, whole.uniform
         self._loads = {}
 
@@ -184,8 +191,14 @@ class AllRows(AllRanks):
         sources: list[list[int]] | None = None,
         overhead: bool = False,
     ) -> _Transfer:
-        places = [(row, row.index(rank)) for rank, row in sorted(self._row_of.items())]
-        needed = [[row[j] for j in (sources[place] if sources else range(len(row)))] for row, place in places]
+        places = [place for _, place in sorted(self._row_of.items())]
+        shared: dict[tuple[int, int], list[int]] = {}
+        needed = []
+        for row, place in places:
+            ends = sources[place] if sources else None
+            if (id(row), id(ends)) not in shared:
+                shared[id(row), id(ends)] = list(row) if ends is None else [row[j] for j in ends]
+            needed.append(shared[id(row), id(ends)])
         seconds = [0.0] * len(seconds) if self.fast else seconds
         if len(sent) == self.size > 1:  # one for each place in a row
             sent, seconds = [sent[place] for _, place in places], [seconds[place] for _, place in places]
