@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 
 from lightning_dopt.topology._graph import GraphLike, check_size, links_of, stationary_weights, strongly_connected
 from lightning_dopt.topology.base import Topology
@@ -46,13 +47,14 @@ class FromAdjacency(UndirectedGraph):
         n = len(self.links)
         if n == 0:
             raise ValueError("FromAdjacency(links=[]): needs one list for each rank")
+        known = [Counter(row) for row in self.links]
         for i, row in enumerate(self.links):
             for j in row:
                 if isinstance(j, bool) or not isinstance(j, int) or not 0 <= j < n or j == i:
                     raise ValueError(f"FromAdjacency: rank {i} is linked to {j!r}; must be another rank in 0..{n - 1}")
-                if row.count(j) > 1:
+                if known[i][j] > 1:
                     raise ValueError(f"FromAdjacency: rank {i} lists rank {j} more than once")
-                if i not in self.links[j]:
+                if i not in known[j]:
                     raise ValueError(
                         f"FromAdjacency: rank {i} lists rank {j} but {j} does not list {i}; list both ways"
                     )

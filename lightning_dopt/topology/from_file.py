@@ -2,43 +2,50 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
+from lightning_dopt.files import FileError, Grid, read_grid, suffix
+from lightning_dopt.topology._file_layouts import links_in, matrix_in, unrounded
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix
 from lightning_dopt.topology.weights import UndirectedGraph, WeightRule, Wrapper
 
-_SUFFIXES = (".txt", ".csv", ".npy", ".json")
+_SUFFIXES = (".txt", ".csv", ".npy", ".json", ".tsv", ".dat", ".edges", ".edgelist")
 _EXACT = 1e-6
 
 
 class FromFile(Wrapper):
-    """A custom graph or mixing matrix, read from a file with ``n`` rows of ``n`` numbers.
+    """A custom graph or mixing matrix, read from a file with ``n`` rows of ``n`` numbers, or with a list of edges.
 
-    A symmetric matrix of zeros and ones with a zero diagonal is an adjacency matrix, see :class:`FromAdjacency`. Other
-    matrices are mixing matrices with rows that sum to one, see :class:`FromMatrix`. The file is read once, when the
-    topology is created; each process that creates it needs the same file.
+    A symmetric matrix of zeros and ones is an adjacency matrix, see :class:`FromAdjacency`. Other matrices are mixing
+    matrices with rows that sum to one, see :class:`FromMatrix`. An edge is a row of two ranks, and links them both ways.
+    The file is read once, when the topology is created; each process that creates it needs the same file.
 
     Args:
-        path: ``.txt`` (numbers separated by spaces), ``.csv`` (by commas), ``.npy`` (a two-dimensional numpy array) or
-            ``.json`` (a list of rows). In the first two, lines that start with ``#`` are ignored.
+        path: ``.txt``, ``.csv``, ``.tsv``, ``.dat``, ``.edges`` or ``.edgelist`` (text, with or without names for rows
+            and columns), ``.npy`` (a two-dimensional numpy array) or ``.json`` (a list of rows); also compressed.
         weights: the weight rule of an adjacency matrix, see :class:`~lightning_dopt.topology.UndirectedGraph`; must be
             ``None`` for a mixing matrix. ``None`` means ``"metropolis"``.
 
     Raises:
-        ValueError: a file that is missing, unreadable or has another format; a matrix that is not square; a graph that
-            is not connected; rows that do not sum to one; ``weights`` for a mixing matrix.
+        ValueError: a file that is missing, unreadable or has another format; neither a square matrix nor edges; a
+            graph that is not connected; rows that do not sum to one; ``weights`` for a mixing matrix.
     """
 
     def __init__(self, path: str, weights: WeightRule | None = None) -> None:
         self.path = str(path)
         self.weights = weights
-        rows = _read(self.path)
+        owner = f"FromFile(path={self.path!r})"
         try:
-            self.topology = _made(rows, weights)
+            self.topology = _made(_read(self.path), weights, owner)
         except ValueError as error:
-            raise ValueError(f"FromFile(path={self.path!r}): {error}") from None
+            raise FileError(f"{owner}: {str(error).removeprefix(self.path).lstrip(',: ')}") from None
         self.directed = self.topology.directed
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks in the file."""
+        made = self.topology
+        return len(made.links if isinstance(made, FromAdjacency) else made.entries)  # type: ignore[attr-defined]
 
     def _identity(self) -> dict[str, object]:
         return {"content": self.topology}
@@ -64,13 +71,12 @@ class FromFile(Wrapper):
         return self.topology.stationary(n)
 
 
-def _made(rows: list[list[float]], weights: WeightRule | None) -> UndirectedGraph | FromMatrix:
-    n = len(rows)
-    for i, row in enumerate(rows):
-        if len(row) != n:
-            raise ValueError(f"must be square, but row {i} has {len(row)} numbers, with {n} rows")
-    ranks = range(n)
-    if all(value in (0, 1) for row in rows for value in row) and not any(rows[i][i] for i in ranks):
+def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph | FromMatrix:
+    rows = matrix_in(grid)
+    if rows is None:
+        return FromAdjacency(links_in(grid), weights or "metropolis")
+    ranks = range(len(rows))
+    if all(value in (0, 1) for row in rows for value in row) and rows != [[1]]:
         for i in ranks:
             for j in ranks:
                 if rows[i][j] != rows[j][i]:
@@ -78,9 +84,12 @@ def _made(rows: list[list[float]], weights: WeightRule | None) -> UndirectedGrap
                         f"an adjacency matrix must be symmetric, but entries ({i}, {j}) and ({j}, {i}) differ; "
                         "use Directed for one-way links"
                     )
-        return FromAdjacency([[j for j in ranks if row[j]] for row in rows], weights or "metropolis")
+        return FromAdjacency(
+            [[j for j in ranks if row[j] and j != i] for i, row in enumerate(rows)], weights or "metropolis"
+        )
     if weights is not None:
         raise ValueError(f"weights={weights!r} is only for adjacency matrices, but the file contains a mixing matrix")
+    rows = unrounded(rows, owner)
     _check_sums(rows)
     return FromMatrix(rows)
 
@@ -95,31 +104,12 @@ def _check_sums(rows: list[list[float]]) -> None:
         )
 
 
-def _read(path: str) -> list[list[float]]:
-    file, owner = Path(path), f"FromFile(path={path!r})"
-    if file.suffix.lower() not in _SUFFIXES:
-        raise ValueError(f"{owner}: the file name must end in {', '.join(_SUFFIXES)}")
-    if not file.is_file():
-        raise ValueError(f"{owner}: no such file; relative paths start at {Path.cwd()}")
-    try:
-        rows = _parsed(file)
-    except (ValueError, TypeError, OSError) as error:
-        reason = str(error).splitlines()[0] if str(error) else type(error).__name__
-        raise ValueError(f"{owner}: must contain rows of numbers; {reason}") from None
-    if not rows:
-        raise ValueError(f"{owner}: the file is empty; it needs one row for each rank")
-    return rows
-
-
-def _parsed(file: Path) -> list[list[float]]:
-    kind = file.suffix.lower()
-    if kind == ".npy":
-        import numpy as np
-
-        array = np.load(file, allow_pickle=False)
-        return [[float(value) for value in row] for row in array]
-    if kind == ".json":
-        return [[float(value) for value in row] for row in json.loads(file.read_text())]
-    lines = [line.strip() for line in file.read_text().splitlines()]
-    separator = "," if kind == ".csv" else None
-    return [[float(value) for value in line.split(separator)] for line in lines if line and not line.startswith("#")]
+def _read(path: str) -> Grid:
+    if suffix(path) not in _SUFFIXES:
+        raise ValueError(f"the file name must end in {', '.join(_SUFFIXES)}")
+    if not Path(path).expanduser().is_file():
+        raise ValueError(f"no such file; relative paths start at {Path.cwd()}")
+    grid = read_grid(path, decimal=",")  # no weight is in the thousands
+    if not grid.rows:
+        raise ValueError("the file is empty; it needs one row for each rank")
+    return grid
