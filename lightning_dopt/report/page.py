@@ -130,7 +130,7 @@ def _matrix(run: Run) -> str:
         cells = []
         for receiver in ranks:
             nbytes = run.traffic.get((sender, receiver), 0.0)
-            shade = f"background:rgba(31,119,180,{0.6 * nbytes / most:.2f})"
+            shade = f"background:rgba(31,119,180,{0.6 * nbytes / (most or 1):.2f})"
             cells.append(f'<td style="{shade}">{unit.written(nbytes) if nbytes else ""}</td>')
         rows.append(f"<tr><th>{sender}</th>{''.join(cells)}</tr>")
     head = "".join(f"<th>{rank}</th>" for rank in ranks)

@@ -79,6 +79,8 @@ class Run:
     """Whether :attr:`sent` counts the syncs only, since no total was logged."""
     sent_by_rank: dict[int, float] = field(default_factory=dict, kw_only=True)
     """All bytes that each rank had sent at the last validation."""
+    loss_name: str = field(default="", kw_only=True)
+    """The logged name of :attr:`val`, or of :attr:`train` if there is no validation."""
 
     @property
     def steps(self) -> Series:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import all_reduce_bytes
-from lightning_dopt.report.logs import TIME, Metrics, log_folders, metrics
+from lightning_dopt.report.logs import TIME, WALL_TIME, Metrics, log_folders, metrics
+from lightning_dopt.report.resumed import Log, joined
 from lightning_dopt.report.run import Run, Series
 from lightning_dopt.report.settings import Settings, settings
 
@@ -34,26 +35,42 @@ class Options:
 
 
 def runs(folders: Sequence[Path], options: Options = Options()) -> list[Run]:
-    """Read all runs in some folders. Those without a loss are left out with a warning.
+    """Read all runs in some folders. Those that cannot be read or have no loss are left out with a warning.
 
     Raises:
-        FileNotFoundError: no such folder, or no metrics in it.
-        ValueError: no run has logged a loss, or a file cannot be read.
-        ImportError: a package is missing that reads the files.
+        FileNotFoundError: no such folder, or no metrics in any.
+        ValueError: no run can be read and has logged a loss.
+        ImportError: a package is missing that reads the files of all runs.
     """
-    found = list(dict.fromkeys(place.resolve() for folder in folders for place in log_folders(folder)))
-    read, without = [], []
-    for name, folder in zip(_names(found), found, strict=True):
-        logged = metrics(folder)
-        if _loss(logged, options.train, False) or _loss(logged, options.val, True):
-            read.append(_run(name, logged, settings(folder), options))
-        else:
-            without.append(f"{folder}: {_no_loss(logged, options)}")
-    if not read:
-        raise ValueError(without[0])
-    for message in without:
-        warnings.warn(message, stacklevel=2)
-    return read
+    problems: list[Exception] = []
+    found: list[Path] = []
+    for folder in folders:
+        try:
+            found += (place.resolve() for place in log_folders(folder))
+        except FileNotFoundError as error:
+            if not folder.expanduser().exists():  # a mistyped name
+                raise
+            problems.append(error)
+    logs = []
+    for place in dict.fromkeys(found):
+        try:
+            logs.append(_log(place, options))
+        except (ValueError, OSError, ImportError) as error:
+            problems.append(error)
+    if not logs:
+        raise problems[0] if problems else ValueError("no folder is given")
+    for problem in problems:
+        warnings.warn(f"{problem}; this run is left out", stacklevel=2)
+    whole = joined(logs)
+    names = _names([log.folders[0] for log in whole])
+    return [_run(name, log, options) for name, log in zip(names, whole, strict=True)]
+
+
+def _log(place: Path, options: Options) -> Log:
+    logged = metrics(place)
+    if not (_loss(logged, options.train, False) or _loss(logged, options.val, True)):
+        raise ValueError(f"{place}: {_no_loss(logged, options)}")
+    return Log((place,), logged, settings(place))
 
 
 def _names(folders: Sequence[Path]) -> list[str]:
@@ -68,32 +85,37 @@ def _names(folders: Sequence[Path]) -> list[str]:
 
 def _no_loss(logged: Metrics, options: Options) -> str:
     asked = " or ".join(repr(name) for name in (options.train, options.val) if name) or "metric with 'loss' in its name"
-    names = ", ".join(name for name in logged if name not in ("step", "epoch")) or "nothing"
+    names = ", ".join(name for name in logged if name not in ("step", "epoch", WALL_TIME)) or "nothing"
     return f"no {asked}; choose with --train NAME or --val NAME from what was logged: {names}"
 
 
-def _loss(logged: Metrics, name: str, validation: bool) -> Series:
-    """The loss of that name, or else the one logged most often, of those the one with the shortest name."""
+def _loss(logged: Metrics, name: str, validation: bool) -> str:
+    """The logged name of a loss: the given one, or else the shortest of those logged most often; empty if there is none."""
     if name:
-        return logged.get(name, Series())
+        return name if name in logged else next((each for each in logged if each.lower() == name.lower()), "")
     losses = [each for each in logged if "loss" in each.lower() and _of_validation(each) is validation]
     losses.sort(key=lambda each: (-len(logged[each]), len(each)))
-    return logged[losses[0]] if losses else Series()
+    return losses[0] if losses else ""
 
 
 def _of_validation(name: str) -> bool | None:
     """Whether a metric was logged in validation or in training; ``None`` for those that belong to neither curve."""
     words = re.split(r"[^a-z]+", name.lower())
-    validation = any(word.startswith("val") for word in words)
+    validation = any(re.match("val(?!ue)|eval|dev$", word) for word in words)
     by_batch = validation and words[-1] == "step"  # its steps are batches of validation
     return None if by_batch or {"test", "merge"} & set(words) else validation
 
 
-def _run(name: str, logged: Metrics, told: Settings, options: Options) -> Run:
-    train, val = _loss(logged, options.train, False), _loss(logged, options.val, True)
+def _run(name: str, log: Log, options: Options) -> Run:
+    logged, told = log.metrics, log.settings
+    train_name, val_name = _loss(logged, options.train, False), _loss(logged, options.val, True)
+    train, val = logged.get(train_name, Series()), logged.get(val_name, Series())
     messages = _messages(logged, told, options, sorted({*train.steps, *val.steps}))
-    seconds, waited = logged.get(TIME, Series()), logged.get("comm/stall_s", Series())
+    seconds = logged.get(TIME) or logged.get(WALL_TIME, Series())
+    waited = logged.get("comm/stall_s", Series())
     notes = [messages.note, "" if seconds else "time was not logged; lightning_dopt.callbacks.CommReport does it"]
+    if log.resumed_at:
+        notes.append(f"resumed: {', '.join(folder.name for folder in log.folders)} are one run")
     over_link = Series()
     if options.link is not None:
         over_link = link_seconds(options.link, seconds, waited, messages.sent, messages.latencies)
@@ -108,6 +130,7 @@ def _run(name: str, logged: Metrics, told: Settings, options: Options) -> Run:
         strategy=told.strategy,
         train=train,
         val=val,
+        loss_name=val_name or train_name,
         sent=messages.sent,
         sent_is_estimated=messages.estimated,
         sent_is_partial=messages.partial,

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from lightning_dopt._docstrings import plain
+from lightning_dopt.files import FileError, first_line, read_yaml
 
 PACKAGE = "lightning_dopt"
 
@@ -23,6 +23,10 @@ class Settings:
     strategy: str = ""
     world_size: int | None = None
     parameters: int | None = None
+    checkpoint: str = ""
+    """The checkpoint that it was told to start from."""
+    experiment: dict[str, Any] = field(default_factory=dict)
+    """The hyperparameters, the model and the data, which a resumed run shares with its earlier part."""
 
     @property
     def may_be_ddp(self) -> bool:
@@ -31,33 +35,49 @@ class Settings:
 
 
 def settings(folder: Path) -> Settings:
-    """Read ``config.yaml``, by Lightning's command line, and what ``callbacks.CommReport`` has put into ``hparams.yaml``."""
-    trainer = _part(folder / "config.yaml", "trainer")
-    logged = _part(folder / "hparams.yaml", "comm_report")
-    strategy = in_words(trainer.get("strategy") or logged.get("strategy", ""))
-    return Settings(strategy, logged.get("world_size") or _world_size(trainer), logged.get("parameters"))
+    """Read ``config.yaml``, by Lightning's command line, and what ``callbacks.CommReport`` has put into ``hparams.yaml``.
+
+    What cannot be read costs a warning.
+    """
+    config, hparams = _mapping(folder / "config.yaml"), _mapping(folder / "hparams.yaml")
+    trainer, logged = _part(config, "trainer"), _part(hparams, "comm_report")
+    given = trainer.get("strategy") or logged.get("strategy") or ""
+    try:
+        strategy = in_words(given)
+    except (ImportError, AttributeError, TypeError, ValueError) as error:
+        warnings.warn(f"{folder / 'config.yaml'}: its strategy is not known: {first_line(error)}", stacklevel=2)
+        strategy = str(given)
+    experiment = {key: repr(value) for key, value in hparams.items() if key != "comm_report"}
+    experiment |= {f"config/{key}": repr(config[key]) for key in ("model", "data") if key in config}
+    world_size = _count(logged.get("world_size")) or _world_size(trainer)
+    return Settings(
+        strategy, world_size, _count(logged.get("parameters")), str(config.get("ckpt_path") or ""), experiment
+    )
 
 
-class _Loader(yaml.SafeLoader):
-    """Reads plain data and leaves out objects, which hyperparameters may hold."""
+def _mapping(file: Path) -> dict[str, Any]:
+    """The mapping in a YAML file; empty if there is none."""
+    try:
+        found = read_yaml(file) if file.is_file() else None
+    except FileError as error:
+        warnings.warn(f"{error}; this file is left out", stacklevel=3)
+        return {}
+    return found if isinstance(found, dict) else {}
 
 
-_Loader.add_multi_constructor("", lambda loader, tag, node: None)
-
-
-def _part(file: Path, key: str) -> dict[str, Any]:
-    """A dictionary in a YAML file; empty if there is none."""
-    found = yaml.load(file.read_text(), _Loader) if file.exists() else None
-    part = found.get(key) if isinstance(found, dict) else None
+def _part(mapping: dict[str, Any], key: str) -> dict[str, Any]:
+    part = mapping.get(key)
     return part if isinstance(part, dict) else {}
+
+
+def _count(value: Any) -> int | None:
+    return int(value) if str(value).isdecimal() else None  # "auto" is not known here
 
 
 def _world_size(trainer: dict[str, Any]) -> int | None:
     devices: Any = trainer.get("devices")
-    nodes = trainer.get("num_nodes") or 1
-    if isinstance(devices, list):
-        return len(devices) * int(nodes)
-    return int(devices) * int(nodes) if str(devices).isdigit() else None  # "auto" is not known here
+    each = len(devices) if isinstance(devices, list) else _count(devices)
+    return None if each is None else each * (_count(trainer.get("num_nodes")) or 1)
 
 
 def in_words(strategy: Any) -> str:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
+from math import isfinite
 
 from lightning_dopt._units import BYTES, SECONDS, Unit, fitting, number
 from lightning_dopt.report.run import Run, Series
+
+_PHASES = re.compile(r"train(ing)?|e?val(id(ation)?)?|dev|loss|epoch|step|[^a-z0-9]")
+"""The parts of a metric's name that do not say which loss it is."""
 
 
 @dataclass(frozen=True)
@@ -19,12 +25,16 @@ class Column:
     written: Callable[[float], str] = number
     question: str = ""
     """What the best run is best at, for the sentence above the table."""
+    unlike: frozenset[int] = frozenset()
+    """The places of values that measure something else than the others, and are not ranked."""
 
     @property
     def best(self) -> set[int]:
         """The places of the smallest value, if there is something to compare."""
-        known = [value for value in self.values if value is not None]
-        return {place for place, value in enumerate(self.values) if value == min(known)} if len(known) > 1 else set()
+        known = {place: value for place, value in enumerate(self.values) if value is not None}
+        alike = {place: value for place, value in known.items() if place not in self.unlike}
+        least = min(filter(isfinite, alike.values()), default=None)
+        return {place for place, value in alike.items() if value == least} if len(alike) > 1 else set()
 
 
 def losses(run: Run) -> Series:
@@ -32,11 +42,19 @@ def losses(run: Run) -> Series:
     return run.val or run.train
 
 
+def unlike(runs: Sequence[Run]) -> frozenset[int]:
+    """Find the runs with another loss than the ranked one: that of most runs, a validation loss if two share one."""
+    kinds = [(bool(run.val), _PHASES.sub("", run.loss_name.lower())) for run in runs]
+    counts = Counter(kinds)
+    ranked = max(counts, key=lambda kind: (counts[kind] > 1, kind[0], counts[kind]), default=None)
+    return frozenset(place for place, kind in enumerate(kinds) if kind != ranked)
+
+
 def columns(runs: Sequence[Run]) -> list[Column]:
     """Losses, losses at equal cost, and costs."""
     made = [
-        Column("Final loss", [losses(run).last for run in runs]),
-        Column("Best loss", [losses(run).least for run in runs], question="of all"),
+        Column("Final loss", [losses(run).last for run in runs], unlike=unlike(runs)),
+        Column("Best loss", [losses(run).least for run in runs], question="of all", unlike=unlike(runs)),
         _at_equal_cost(runs, [run.sent for run in runs], BYTES, "sent", "per byte"),
         _at_equal_cost(runs, [run.seconds for run in runs], SECONDS, "of training", "per hour"),
         _at_equal_cost(runs, [run.link_seconds for run in runs], SECONDS, "over the link", "per hour over the link"),
@@ -55,7 +73,8 @@ def _at_equal_cost(
     runs: Sequence[Run], costs: Sequence[Series], units: tuple[Unit, ...], what: str, question: str
 ) -> Column:
     """The best loss of each run until it had cost as much as the cheapest run did in all."""
-    totals = [cost.last for cost in costs if cost.last]
+    others = unlike(runs)
+    totals = [cost.last for place, cost in enumerate(costs) if cost.last and place not in others]
     if len(totals) < 2:
         return Column("", [None] * len(runs))
     least = min(totals)
@@ -63,7 +82,7 @@ def _at_equal_cost(
         Series.of((0, loss) for spent, loss in losses(run).against(cost) if spent <= least).least
         for run, cost in zip(runs, costs, strict=True)
     ]
-    return Column(f"Best loss within {_written(units)(least)} {what}", reached, question=question)
+    return Column(f"Best loss within {_written(units)(least)} {what}", reached, question=question, unlike=others)
 
 
 def answers(runs: Sequence[Run], table: Sequence[Column]) -> str:
@@ -72,9 +91,19 @@ def answers(runs: Sequence[Run], table: Sequence[Column]) -> str:
     for column in table:
         if column.question and column.best:
             names = " and ".join(escape(runs[place].name) for place in sorted(column.best))
-            found.append(f"<li>Best {column.question}: <b>{names}</b> ({column.title[0].lower()}{column.title[1:]}: "
-                         f"{column.written(min(v for v in column.values if v is not None))})</li>")  # fmt: skip
+            value = column.written(column.values[min(column.best)] or 0.0)
+            title = column.title[0].lower() + column.title[1:]
+            question = "of the ranked runs" if column.unlike and column.question == "of all" else column.question
+            found.append(f"<li>Best {question}: <b>{names}</b> ({title}: {value})</li>")
+    if others := sorted(unlike(runs)):
+        names = ", ".join(f"{escape(runs[place].name)} ({_kind(runs[place])})" for place in others)
+        ranked = next(run for place, run in enumerate(runs) if place not in others)
+        found.append(f"<li>Not ranked, since its loss is another one than {_kind(ranked)}: {names}</li>")
     return f"<ul>{''.join(found)}</ul>" if found else ""
+
+
+def _kind(run: Run) -> str:
+    return escape(f"{'validation' if run.val else 'training'} loss {run.loss_name}".strip())
 
 
 def table(runs: Sequence[Run], found: Sequence[Column], marks: Sequence[str]) -> str:
@@ -92,5 +121,7 @@ def _cell(column: Column, place: int, run: Run) -> str:
     text = "-" if value is None else column.written(value)
     if column.title == "Sent per rank":
         text += " (estimated)" * run.sent_is_estimated + " (syncs only)" * run.sent_is_partial
+    if value is not None and place in column.unlike:
+        text += f" ({escape(run.loss_name) if run.val else 'training'})"
     best = " class=best" if place in column.best else ""
     return f'<td{best} data-title="{escape(column.title)}"><span>{text}</span></td>'
