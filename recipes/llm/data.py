@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sysconfig
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
@@ -14,13 +16,15 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
+from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
 
 from ..loading import memory_loader
 
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
+_PROSE = (".txt", ".text", ".md", ".rst")
 
 
-def text_files(path: str | None, pattern: str) -> list[Path]:
+def text_files(path: str | None, pattern: str | None) -> list[Path]:
     """The files :class:`TextFolder` reads, sorted by path.
 
     Raises:
@@ -31,10 +35,55 @@ def text_files(path: str | None, pattern: str) -> list[Path]:
     root = Path(path).expanduser()
     if not root.exists():
         raise FileNotFoundError(f"TextFolder(path={path!r}): no such file or folder")
-    found = [root] if root.is_file() else sorted(p for p in root.rglob(pattern) if p.is_file())
+    if root.is_file():
+        return [root]
+    found = _matching(root, pattern or "*")
+    if pattern is None:
+        found = _prose_or_code(path, found)
     if not found:
-        raise FileNotFoundError(f"TextFolder(pattern={pattern!r}): no file in {path!r} matches")
+        wanted = "matches" if pattern else f"ends in {', '.join(_PROSE)} or .py; name yours, such as pattern='*.c'"
+        raise FileNotFoundError(f"TextFolder(pattern={pattern!r}): no file in {path!r} {wanted}")
     return found
+
+
+def _matching(root: Path, pattern: str) -> list[Path]:
+    """Find files in any letter case, also compressed ones; hidden ones only if the pattern names such."""
+    any_case = re.sub(r"\[.*?\]|[a-zA-Z]", lambda m: m[0] if m[0][0] == "[" else f"[{m[0]}{m[0].swapcase()}]", pattern)
+    endings = ["", ".*"] if not pattern.endswith("*") else [""]
+    found = {
+        file
+        for ending in endings
+        for file in root.rglob(any_case + ending)
+        if file.is_file()
+        and (not ending or (file.suffix.lower() in COMPRESSED and file.with_suffix("").match(any_case)))
+    }
+    if not any(map(is_hidden, Path(pattern).parts)):
+        found = {file for file in found if not any(map(is_hidden, file.relative_to(root).parts))}
+    return sorted(file for file in found if file.suffix.lower() not in COMPRESSED or file.with_suffix("") not in found)
+
+
+def _prose_or_code(path: str, files: list[Path]) -> list[Path]:
+    """Choose the texts or the Python sources, whichever have more bytes, and name what is left out."""
+    kinds = [[file for file in files if suffix(file) in endings] for endings in (_PROSE, (".py",))]
+    chosen = max(kinds, key=lambda kind: sum(file.stat().st_size for file in kind))
+    others = sorted(set(files) - set(chosen), key=lambda file: (-file.stat().st_size, file))
+    if chosen and others:
+        names = ", ".join(file.name for file in others[:3]) + ", ..." * (len(others) > 3)
+        warnings.warn(
+            f"TextFolder(path={path!r}): reads {len(chosen)} file(s) such as {chosen[0].name}, and leaves out {names}; "
+            "choose with pattern, such as '*.txt' or '*'",
+            stacklevel=4,
+        )
+    return chosen
+
+
+def _text(file: Path, size: int, problems: list[FileError]) -> bytes:
+    r"""Return at least the first ``size`` bytes of a file in UTF-8 with ``\n``; as they are if it is no such text."""
+    try:
+        return read_text(file, size=size).encode()
+    except FileError as error:
+        problems.append(error)
+        return read_bytes(file, size)
 
 
 def _standard_library(folder: Path) -> Iterator[Path]:
@@ -82,7 +131,8 @@ class TextFolder(LightningDataModule):
     Args:
         path: a folder, or one file; ``None`` takes the Python standard library of this interpreter (some 12 MB of
             ``.py`` sources, without tests and installed packages).
-        pattern: which files of a folder, at any depth.
+        pattern: which files of a folder, at any depth and in any letter case, also compressed; not hidden ones. ``None``
+            takes the texts (``.txt``, ``.md``, ``.rst``) or the ``.py`` sources, whichever have more bytes.
         context: bytes of input per sample.
         batch_size: samples per worker and step.
         val_fraction: share of every file that is held out.
@@ -99,7 +149,7 @@ class TextFolder(LightningDataModule):
     def __init__(
         self,
         path: str | None = None,
-        pattern: str = "*.py",
+        pattern: str | None = None,
         context: int = 128,
         batch_size: int = 8,
         val_fraction: float = 0.05,
@@ -133,15 +183,18 @@ class TextFolder(LightningDataModule):
         if self._train is not None:
             return
         heads, tails = bytearray(), bytearray()
+        problems: list[FileError] = []
         for file in self.files:
-            text = file.read_bytes()
-            if self.max_bytes is not None:
-                text = text[: self.max_bytes - len(heads) - len(tails)]
+            size = -1 if self.max_bytes is None else self.max_bytes - len(heads) - len(tails)
+            text = read_bytes(file, size) if self.path is None else _text(file, size, problems)
+            text = text if self.max_bytes is None else text[:size]
             cut = len(text) - round(len(text) * self.val_fraction)
             heads += text[:cut]
             tails += text[cut:]
             if self.max_bytes is not None and len(heads) + len(tails) >= self.max_bytes:
                 break
+        if problems:
+            warnings.warn(f"{problems[0]} ({len(problems)} file(s) are taken as the bytes they are)", stacklevel=2)
         least = self.context + 1
         if len(heads) < least or len(tails) < least:
             raise ValueError(

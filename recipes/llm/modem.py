@@ -11,6 +11,7 @@ torchrun has started.
 
 from __future__ import annotations
 
+import csv
 import logging
 import os
 import random
@@ -29,6 +30,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt import ZerothOrderStrategy
+from lightning_dopt.files import FileError, lines
 
 from ..options import Options
 
@@ -163,6 +165,27 @@ def tokens(model: str, rows: list[list[str]]) -> tuple[TensorDataset, list[int]]
     return TensorDataset(asked["input_ids"], asked["attention_mask"], right), first
 
 
+def questions(file: Path) -> list[list[str]]:
+    """Read lines with a question, a tab and the answer; a header and empty lines are left out.
+
+    Raises:
+        FileError: the file cannot be read, or a line has another form.
+    """
+    rows = []
+    for number, line in enumerate(lines(file), 1):
+        cells = [cell.strip() for cell in line.rstrip().split("\t")]
+        if any(cells) and [cell.lower() for cell in cells] != ["question", "answer"]:
+            if len(cells) != 2:
+                raise FileError(f"{file}, line {number}: must have a question, a tab and the answer")
+            rows.append([unquoted(cell) for cell in cells])
+    return rows
+
+
+def unquoted(cell: str) -> str:
+    """Remove the quotes that a spreadsheet puts around a whole cell."""
+    return next(csv.reader([cell]))[0] if re.fullmatch(r'"([^"]|"")*"', cell) else cell
+
+
 def main() -> None:
     """Train as the command line says."""
     options = Options("recipes/llm/modem.sh", description="Fine-tune a language model over a slow link.")
@@ -179,8 +202,11 @@ def main() -> None:
     logging.getLogger("lightning.pytorch").setLevel(logging.WARNING)
     seed_everything(0, verbose=False)
     gradients = chosen.method == "lora"
-    rows = [line.split("\t") for line in chosen.data.read_text().splitlines()] if chosen.data else cities()
-    if len(rows) <= HELD_OUT or {len(row) for row in rows} != {2}:
+    try:
+        rows = questions(chosen.data) if chosen.data else cities()
+    except FileError as error:
+        options.error(str(error))
+    if len(rows) <= HELD_OUT:
         options.error(f"--data={chosen.data}: needs more than {HELD_OUT} lines with a question, a tab and the answer")
     data, answers = tokens(chosen.model, rows)
     held_out, train = TensorDataset(*data[:HELD_OUT]), TensorDataset(*data[HELD_OUT:])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -13,6 +13,8 @@ from pathlib import Path
 
 import numpy as np
 from PIL import Image, ImageOps
+
+from lightning_dopt.files import walk
 
 SUFFIXES = frozenset(
     [
@@ -36,7 +38,6 @@ SUFFIXES = frozenset(
         ".webp",
     ]
 )
-_LITTER = frozenset({"__macosx", "@eadir", "thumbs.db", "desktop.ini", "icon\r"})
 _SPLITS = {
     "train": "train",
     "training": "train",
@@ -87,7 +88,7 @@ def scan(root: Path, check: bool = True) -> Folder:
         raise ValueError(f"--data.path {root}: {'not a' if root.exists() else 'no such'} folder")
     folder = Folder()
     files = []
-    for file in _files(root, frozenset()):
+    for file in walk(root):
         if file.suffix.lower() in SUFFIXES:
             files.append(file)
         else:
@@ -109,21 +110,6 @@ def scan(root: Path, check: bool = True) -> Folder:
         others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
         raise ValueError(f"--data.path {root}: no pictures in subfolders, such as {root / 'cat' / '1.jpg'}{others}")
     return folder
-
-
-def _files(folder: Path, above: frozenset[Path]) -> Iterator[Path]:
-    """All visible files; follows links, but not in circles."""
-    if (real := folder.resolve()) in above:
-        return
-    with os.scandir(folder) as entries:
-        visible = sorted(
-            (e for e in entries if e.name[0] != "." and e.name.lower() not in _LITTER), key=lambda e: e.name
-        )
-    for entry in visible:
-        if entry.is_dir():
-            yield from _files(Path(entry.path), above | {real})
-        else:
-            yield Path(entry.path)
 
 
 def _has_splits(names: Sequence[Sequence[str]]) -> bool:
@@ -177,12 +163,19 @@ def read(file: str, at_least: int | None = None) -> Image.Image:
 def _plain(image: Image.Image) -> Image.Image:
     if image.mode[0] in "IF":  # convert() would clip at 255, and give a white picture
         values = np.nan_to_num(np.asarray(image, dtype=np.float64))
-        low, high = min(values.min(), 0.0), max(values.max(), 1.0 if image.mode == "F" else 65535.0)
+        low, high = min(values.min(), 0.0), max(values.max(), _white(image.mode, values.max()))
         return Image.fromarray(((values - low) * (255 / (high - low))).round().astype(np.uint8))
     mode = "L" if image.mode in ("1", "L", "LA") else "RGB"
     if ("A" in image.getbands()[1:] and image.mode != "LAB") or "transparency" in image.info:
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
     return image.convert(mode)
+
+
+def _white(mode: str, brightest: float) -> float:
+    """The value of white: floats go up to 1 or, if some are far above it, to 255; integers have 16 bits."""
+    if mode != "F":
+        return 65535.0
+    return 1.0 if brightest < 2 else 255.0
 
 
 def hold_out(pictures: Sequence[Picture], fraction: float, seed: int) -> tuple[list[Picture], list[Picture]]:

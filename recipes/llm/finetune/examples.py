@@ -15,9 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_dopt.files import first_line
+
 from ...sites import InputError
 from .chats import ChatTokens, is_answer
-from .files import first_line
 from .records import Chat, Record, Text
 
 IGNORED = -100

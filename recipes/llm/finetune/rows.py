@@ -6,13 +6,14 @@ such as ``NA`` or ``007`` into something else. So text formats are parsed here.
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 from typing import Any
+
+from lightning_dopt.files import EncodingError, first_line, lines, read_table, read_text
 
 from ...sites import InputError
 from . import files
@@ -23,7 +24,6 @@ Rows = Iterator[tuple[str, Any]]
 
 _PIECE = 100_000
 """Characters of a text file that are tokenized at once."""
-_TITLE_LINES = 20
 _SPACE = re.compile(r"\s*")
 
 
@@ -31,8 +31,15 @@ def records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tupl
     """Yield the texts and chats of a file, each after its place; empty rows are skipped.
 
     Raises:
-        InputError: with the file, the place and the cause.
+        ValueError: with the file, the place and the cause.
     """
+    try:
+        yield from _records(file, columns, encoding)
+    except EncodingError as error:
+        raise InputError(f"{error}, or name its encoding, such as --data.encoding cp1252") from error
+
+
+def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tuple[str, Record]]:
     kind = files.format_of(file)
     if kind == "text":
         yield from _pieces(file, encoding)
@@ -56,7 +63,7 @@ def _pieces(file: Path, encoding: str | None) -> Iterator[tuple[str, Text]]:
     """Cut a text file, which is one document, into pieces of whole lines."""
     piece: list[str] = []
     size, starts = 0, True
-    for line in files.lines(file, encoding):
+    for line in lines(file, encoding):
         if size > _PIECE and line.strip():
             text = "".join(piece)
             yield str(file), Text(text.lstrip() if starts else text, starts, ends=False)
@@ -75,7 +82,7 @@ def _parquet(file: Path) -> Rows:
             rows = chain.from_iterable(batch.to_pylist() for batch in table.iter_batches(1000))
             yield from ((f"row {number}", row) for number, row in enumerate(rows, 1))
     except (OSError, pyarrow.ArrowException) as error:
-        raise InputError(f"{file}: cannot be read as parquet: {files.first_line(error)}") from error
+        raise InputError(f"{file}: cannot be read as parquet: {first_line(error)}") from error
 
 
 # ---------------------------------------------------------------------- JSON
@@ -83,14 +90,14 @@ def _parquet(file: Path) -> Rows:
 
 def _json(file: Path, encoding: str | None) -> Rows:
     """Read a value on each line, or values that span lines; the extension does not decide which."""
-    numbered = ((n, line) for n, line in enumerate(files.lines(file, encoding), 1) if line.strip())
+    numbered = ((n, line) for n, line in enumerate(lines(file, encoding), 1) if line.strip())
     first = next(numbered, None)
     if first is None:
         return
     try:
         json.loads(first[1])
     except json.JSONDecodeError:
-        yield from _values(file, "".join(files.lines(file, encoding)), 1)
+        yield from _values(file, read_text(file, encoding), 1)
         return
     for number, line in chain([first], numbered):
         yield from _values(file, line, number)
@@ -131,38 +138,18 @@ def _table_in(value: Any) -> list[Any] | None:
 
 def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
     """Read a table with commas, semicolons, tabs or bars; titles may stand above its header."""
-    csv.field_size_limit(2**31 - 1)
-    lines = files.lines(file, encoding)
-    head = list(islice(lines, _TITLE_LINES))
-    if not "".join(head).strip():
+    table = read_table(file, columns.fit, encoding)
+    header = table.header
+    if not header:
         return
-    above, delimiter, header = _header(file, head, columns)
-    reader = csv.reader(chain(head[above:], lines), delimiter=delimiter, strict=True, skipinitialspace=True)
-    needed = max(k for k, name in enumerate(header) if name.strip()) + 1
-    line = above + 1
-    try:
-        for cells in reader:
-            if any(cell.strip() for cell in cells) and cells != header:
-                if len(cells) < needed or any(cell.strip() for cell in cells[len(header) :]):
-                    hint = "is the row cut off?" if len(cells) < needed else f"put texts with {delimiter!r} in quotes"
-                    raise InputError(f"{file}, line {line}: {len(cells)} fields, the header has {needed}; {hint}")
-                yield f"line {line}", dict(zip(header, cells, strict=False))
-            line = above + reader.line_num + 1
-    except csv.Error as error:
-        raise InputError(f"{file}, line {line}: a quote is not closed, or not doubled in a text ({error})") from error
-
-
-def _header(file: Path, head: list[str], columns: Columns) -> tuple[int, str, list[str]]:
-    """Find the header: the number of its line, the delimiter and the names."""
-    for number, line in enumerate(head, 1):
-        options = [(next(csv.reader([line], delimiter=d, skipinitialspace=True), []), d) for d in ",;\t|"]
-        fitting = [(names, delimiter) for names, delimiter in options if columns.fit(names)]
-        if fitting:
-            names, delimiter = max(fitting, key=lambda option: len(option[0]))
-            known = [normalized(name) for name in names]
-            if twice := [name for name in columns.fit(names) if known.count(name) > 1]:
-                raise InputError(f"{file}, line {number}: two columns are named {twice[0]!r}")
-            return number, delimiter, names
-    number, first = next((n, line) for n, line in enumerate(head, 1) if line.strip())
-    found = re.split(r"[,;|\t]", first.strip())
-    raise InputError(f"{file}, line {number}: {columns.lacking(found)}")
+    if not columns.fit(header):
+        raise InputError(f"{file}, line {table.line}: {columns.lacking(header)}")
+    known = [normalized(name) for name in header]
+    if twice := [name for name in columns.fit(header) if known.count(name) > 1]:
+        raise InputError(f"{file}, line {table.line}: two columns are named {twice[0]!r}")
+    needed = max(k for k, name in enumerate(header) if name) + 1
+    for line, cells in table.rows:
+        if len(cells) < needed or any(cell.strip() for cell in cells[len(header) :]):
+            hint = "is the row cut off?" if len(cells) < needed else f"put texts with {table.delimiter!r} in quotes"
+            raise InputError(f"{file}, line {line}: {len(cells)} fields, the header has {needed}; {hint}")
+        yield f"line {line}", dict(zip(header, cells, strict=False))
