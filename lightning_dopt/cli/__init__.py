@@ -16,6 +16,7 @@ from lightning_dopt.cli.simulate import simulate, spread
 from lightning_dopt.cli.topology import show_topology
 from lightning_dopt.cli.training import DoptCLI, train
 from lightning_dopt.cli.tune import tune
+from lightning_dopt.cli.values import check_words
 from lightning_dopt.cli.workers import workers_command
 from lightning_dopt_command import LIGHTNING, BadInputError, main, recipe_imports
 
@@ -45,6 +46,7 @@ def run(arguments: Sequence[str] | None = None) -> None:
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())  # class paths such as recipes.llm.ByteGPT
     recipe_imports.install()
+    check_words(words)
     if command in LIGHTNING:
         train(arguments)
     elif command == "workers":

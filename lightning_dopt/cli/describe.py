@@ -11,6 +11,7 @@ from lightning_dopt import plans
 from lightning_dopt._docstrings import plain
 from lightning_dopt._units import as_bytes, model_size
 from lightning_dopt.cli import listing
+from lightning_dopt.cli.large_runs import LEFT_OUT, QUICK, events, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.comm import Link
 from lightning_dopt.forecast import Forecast, forecast
@@ -31,21 +32,25 @@ def description(asked: Request) -> str:
     """Describe a method: its options, its plan and the cost of the plan."""
     plan, shapes, n, steps = asked.plan, asked.model.shapes, asked.given.n, asked.given.steps
     link = Link(asked.given.mbit, asked.given.ms)
-    cost = forecast(plan, n, shapes, steps, link, buffers=asked.model.buffers)
+    formula = formula_instead(asked, link)
+    cost = None
+    if formula is None or events(plan, n, shapes, 1, False) <= QUICK:  # one step shows memory and transports
+        cost = forecast(plan, n, shapes, steps if formula is None else 1, link, buffers=asked.model.buffers)
     method = listing.methods()[asked.name]
     lines = [f"{asked.name}: {method.title}", method.papers]
     lines += ["", *_options(plans.published()[asked.name], asked.options)]
     for label, sync in zip(plan.labels(), plan, strict=True):
         lines += ["", f"sync '{label}'", *_fields(sync)]
-        lines += _ways(cost.transports.get(label, {}), cost.reasons.get(label, ""))
+        lines += _ways(cost.transports.get(label, {}), cost.reasons.get(label, "")) if cost else []
     if plan.corrections:
         lines += ["", "corrections", *(f"  {c!r}" for c in plan.corrections)]
-    lines += [
-        "",
-        f"{model_size(shapes)}, {n} ranks, {steps} steps: payload sent by the busiest rank",
-        *_traffic(cost),
-    ]
-    return "\n".join([*lines, "", *_memory(cost)])
+    lines += ["", f"{model_size(shapes)}, {n} ranks, {steps} steps: payload sent by the busiest rank"]
+    if formula is not None:
+        each, whole = as_bytes(formula.bytes_per_step), as_bytes(steps * formula.bytes_per_step)
+        lines += [f"  {each} per step, {whole} in the whole run", f"  {LEFT_OUT}"]
+    elif cost is not None:
+        lines += _traffic(cost)
+    return "\n".join(lines if cost is None else [*lines, "", *_memory(cost)])
 
 
 def _options(function: Callable[..., Plan], arguments: Mapping[str, object]) -> list[str]:

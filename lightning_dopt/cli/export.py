@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
-import yaml
+from jsonargparse import get_loader
 from torch import nn
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.export import export_checkpoint
+from lightning_dopt.files import yaml_text
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
 
 
@@ -30,7 +30,7 @@ def _module(config: str) -> nn.Module:
     """Create the module of a run as ``dopt fit`` did: after the run's seed is set."""
     parser = OneLine(prog="dopt export")
     parser.add_subclass_arguments(LightningModule, "model", required=True)
-    settings = yaml.safe_load(Path(config).read_text())
+    settings = get_loader("yaml")(yaml_text(config))
     if not isinstance(settings, dict) or "model" not in settings:
         raise ValueError(f"--config={config}: has no entry 'model'; take the config.yaml next to the run's logs")
     if type(seed := settings.get("seed_everything")) is int:

@@ -16,6 +16,7 @@ from lightning_dopt._earlier.table import OPTIONS
 from lightning_dopt.cli import listing, names
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.forecast import Shapes, square_layers
+from lightning_dopt.limits import check_run
 from lightning_dopt.plan import Plan
 from lightning_dopt_command import BadInputError
 
@@ -78,13 +79,17 @@ def add_run(parser: OneLine, steps: int = 1000) -> None:
 def request(name: str, parser: OneLine, arguments: Sequence[str]) -> Request:
     """Parse a command line into a method with its options."""
     function = plans.published()[name]
-    model, made = model_and_options(parser, parser.parse_args(grouped(function, "plan", arguments)))
+    given = parser.parse_args(grouped(function, "plan", arguments))
+    if any(word.startswith("--steps=") for word in names.options(arguments)):  # also an option of some methods
+        given.steps = given.get("plan.steps") or given.steps
+    model, made = model_and_options(parser, given)
     options = dict(vars(made.plan)) if "plan" in made else {}
     return Request(name, function(**options), options, model, made)
 
 
 def model_and_options(parser: OneLine, given: Any) -> tuple[Model, Any]:
     """The model that the parsed options describe, and all options as objects."""
+    check_run(given.n, given.steps, given.parameters)
     module = getattr(given, "model", None)
     if module is not None and given.parameters is not None:
         raise BadInputError("set only one of --parameters and --model")

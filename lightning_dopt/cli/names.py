@@ -16,7 +16,9 @@ from lightning_dopt import _names, plans, strategies
 from lightning_dopt._checks import did_you_mean, find
 from lightning_dopt._part import Part
 from lightning_dopt.apply import Apply, Merge
+from lightning_dopt.cli.values import check_value
 from lightning_dopt.combine import Combine
+from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.lightning import StrategyRegistry
 from lightning_dopt.outer import Outer
@@ -139,6 +141,8 @@ def _with_class_path(key: str, value: str | dict[str, Any]) -> Any:
     name, arguments = _named(value, known)
     if key == "strategy" and "." in name:  # a plain string would be read as a registered name
         return {"class_path": name}
+    if name.lower() == "none" and key != "strategy" and not arguments:
+        return _path(Identity) if _KINDS.get(key) is Codec else None  # null may stand for a method's own codec
     if not name.replace("-", "_").isidentifier() or name in ("None", "null"):  # a class path or None
         return value
     made = find(name, known)
@@ -192,6 +196,7 @@ def _written(value: Any) -> Any:
 
 def _load(text: str) -> Any:
     """Load YAML with short names under ``trainer.strategy``; the options of models and data do not change."""
+    check_value(text, "a value of the configuration")
     value = get_loader("yaml")(text)
     for part in (value, *(value.get(command) for command in LIGHTNING)) if isinstance(value, dict) else ():
         trainer = part.get("trainer") if isinstance(part, dict) else None

@@ -6,9 +6,8 @@ import re
 from argparse import ArgumentTypeError
 from typing import Any, NoReturn
 
-from jsonargparse import ArgumentParser
-
 from lightning_dopt._checks import similar
+from lightning_dopt.cli.values import Tolerant
 from lightning_dopt_command import BadInputError
 
 _UNKNOWN = re.compile(r"unrecognized arguments: --([\w.]+)|Option '([\w.]+)' is not accepted")
@@ -25,7 +24,7 @@ _PLAINER = {
 _UNITS = {"k": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 
 
-class OneLine(ArgumentParser):
+class OneLine(Tolerant):
     """A parser that reports errors in one line, without the usage, and suggests similar options."""
 
     def error(self, message: str, ex: Exception | None = None) -> NoReturn:
@@ -68,7 +67,7 @@ def one_line(message: str) -> str:
         )
     for pattern, plainer in _PLAINER.items():
         text = re.sub(pattern, plainer, text)
-    return text.strip(" -")
+    return re.sub(r"^(-* )+", "", text).rstrip(" -")
 
 
 def count(value: str | int) -> int:

@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from statistics import NormalDist
 
 from lightning_dopt._units import as_bytes, as_seconds, model_size
+from lightning_dopt.cli.large_runs import LEFT_OUT, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.comm import Link
 from lightning_dopt.forecast import Forecast, forecast
-from lightning_dopt.forecast.closed_form import closed_form
+from lightning_dopt.forecast.closed_form import ClosedForm, closed_form
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.what import Gradients
 from lightning_dopt_command import BadInputError
@@ -57,14 +58,19 @@ def comparison(asked: Request) -> str:
     model = asked.model
     # One message: buckets overlap with backward, which the virtual clock does not model, so their latencies would be unfair.
     plain = Plan([Sync(what=Gradients(bucket_mb=0))])
+    head = f"{model_size(model.shapes)}, {n} ranks, {steps} steps of {_span(seconds)}, {_speed(links)}"
+    formula = formula_instead(asked, link, seconds, plain)
+    if formula is not None:
+        of_every = closed_form(plain, n, model.shapes, link, seconds)
+        assert of_every is not None
+        return "\n".join([head, "", *_by_formula(asked.name, steps, formula, of_every)])
     every = forecast(plain, n, model.shapes, steps, link, seconds, model.buffers)
     rate = None if lr is None else lambda t: 0.5 * lr * (1.0 + math.cos(math.pi * t / steps))
     validate_every = asked.given.get("validate_every", 0)
     mine = forecast(
         asked.plan, n, model.shapes, steps, link, seconds, model.buffers, lr=rate, validate_every=validate_every
     )
-    lines = [f"{model_size(model.shapes)}, {n} ranks, {steps} steps of {_span(seconds)}, {_speed(links)}", ""]
-    lines += _table(asked.name, mine, every)
+    lines = [head, "", *_table(asked.name, mine, every)]
     formula = closed_form(asked.plan, n, model.shapes, link, seconds) if not model.buffers and lr is None else None
     if formula is not None:
         costs = f"{as_bytes(formula.bytes_per_step)} and {as_seconds(formula.seconds_per_step)} per step"
@@ -110,7 +116,27 @@ def _table(name: str, mine: Forecast, every: Forecast) -> list[str]:
         ("  per step", [as_seconds(cost.total_seconds / cost.steps) for cost in both]),
         ("extra memory", [as_bytes(sum(cost.memory.values())) for cost in both]),
     ]
+    return _aligned(rows)
+
+
+def _aligned(rows: list[tuple[str, list[str]]]) -> list[str]:
     return [f"{label:<20}{a:>16}{b:>24}" for label, (a, b) in rows]
+
+
+def _by_formula(name: str, steps: int, mine: ClosedForm, every: ClosedForm) -> list[str]:
+    both = (mine, every)
+    rows = [
+        ("", [name, "all-reduce every step"]),
+        ("bytes per rank", [as_bytes(steps * cost.bytes_per_step) for cost in both]),
+        ("  syncs per step", [as_bytes(cost.bytes_per_step) for cost in both]),
+        ("time", [as_seconds(steps * cost.seconds_per_step) for cost in both]),
+        ("  per step", [as_seconds(cost.seconds_per_step) for cost in both]),
+    ]
+    lines = [*_aligned(rows), "", LEFT_OUT]
+    if not mine.bytes_per_step:
+        return lines
+    faster = f", {every.seconds_per_step / mine.seconds_per_step:.4g} times as fast" if mine.seconds_per_step else ""
+    return [*lines, "", f"{every.bytes_per_step / mine.bytes_per_step:.4g} times fewer bytes{faster}"]
 
 
 def _verdict(mine: Forecast, every: Forecast) -> list[str]:

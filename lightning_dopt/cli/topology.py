@@ -2,45 +2,51 @@
 
 from __future__ import annotations
 
-import math
+import os
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from lightning_dopt import topology
 from lightning_dopt._docstrings import plain
 from lightning_dopt.cli.methods import chosen, grouped
 from lightning_dopt.cli.parsers import OneLine, count, one_line
-from lightning_dopt.topology import NodeRule, Topology
+from lightning_dopt.cli.weights import FORMS, weights
+from lightning_dopt.limits import SPECTRUM_RANKS
+from lightning_dopt.topology import FromFile, NodeRule, Topology
 from lightning_dopt.topology.registry import classes
 from lightning_dopt_command import BadInputError
-
-_LAMBDA = "'uniform', 'degree' (the number of neighbors), or one number per rank, 'a,b,...' or in a file"
-_MOST = 4096
-"""Largest world size; eigenvalues of a larger mixing matrix would take too long."""
 
 
 def show_topology(arguments: Sequence[str]) -> str:
     """``dopt topology``."""
-    name, cls = chosen("topology", arguments, dict(classes()))
+    name, cls, words = _named(arguments)
     parser = OneLine(prog=f"dopt topology {name}", description=_title(cls))
     parser.add_class_arguments(cls, "graph")
-    parser.add_argument("-n", type=count, default=8, help="world size")
+    parser.add_argument("-n", type=count, help="world size; by default 8, or that of the file")
     parser.add_argument("--plot", type=str, help="also draw it to this file (.png or .svg)")
-    parser.add_argument("--lambda", type=str, help=f"also compare strategies for weighted ranks: {_LAMBDA}")
+    parser.add_argument("--lambda", type=str, help=f"also compare strategies for weighted ranks: {FORMS}")
     parser.add_argument(
         "--lambda_rule",
         type=NodeRule,
         default="metropolis",
         help="rule for the link weights of weighted mixing (NodeWeighted's rule)",
     )
-    given = parser.parse_args(grouped(cls, "graph", arguments[1:]))
-    if given.n > _MOST:
-        raise BadInputError(f"-n={given.n}: at most {_MOST}, since it takes the eigenvalues of an n x n matrix")
+    given = parser.parse_args(grouped(cls, "graph", words))
     made = parser.make(given).graph
-    text = summary_text(made, given.n)
+    n = given.n or (made.world_size if isinstance(made, FromFile) else 8)
+    if n > SPECTRUM_RANKS:
+        raise BadInputError(f"-n={n}: at most {SPECTRUM_RANKS}, since it takes the eigenvalues of an n x n matrix")
+    text = summary_text(made, n)
     if given["lambda"] is not None:
-        text += f"\n\n{_weighted(made, given.n, given['lambda'], given.lambda_rule)}"
-    return text if given.plot is None else f"{text}\n  drawn in             {topology.draw(made, given.n, given.plot)}"
+        text += f"\n\n{_weighted(made, n, given['lambda'], given.lambda_rule)}"
+    return text if given.plot is None else f"{text}\n  drawn in             {topology.draw(made, n, given.plot)}"
+
+
+def _named(arguments: Sequence[str]) -> tuple[str, Callable[..., object], list[str]]:
+    """Return the name and the class of the topology, and its options; a file stands for ``FromFile``."""
+    first = "".join(arguments[:1])
+    if not first.startswith("-") and ("." in first or os.sep in first):
+        return first, FromFile, [f"--path={first}", *arguments[1:]]
+    return (*chosen("topology", arguments, dict(classes())), list(arguments[1:]))
 
 
 def _title(cls: Callable[..., object]) -> str:
@@ -49,34 +55,11 @@ def _title(cls: Callable[..., object]) -> str:
 
 def _weighted(graph: Topology, n: int, spec: str, rule: NodeRule) -> str:
     """Report on weighted ranks; errors name ``--lambda``."""
+    graph = graph.topology if isinstance(graph, FromFile) else graph
     try:
-        return weighted_text(topology.weighted_report(graph, n, _weights(graph, n, spec), rule))  # type: ignore[arg-type]
+        return weighted_text(topology.weighted_report(graph, n, weights(graph, n, spec), rule))  # type: ignore[arg-type]
     except ValueError as error:
         raise BadInputError(f"--lambda={spec}: {one_line(str(error))}") from error
-
-
-def _weights(graph: Topology, n: int, spec: str) -> list[float]:
-    """Parse the weights of ``--lambda``: counts if all are integers, fractions of one otherwise.
-
-    Raises:
-        ValueError: the text does not describe weights for all ranks.
-    """
-    if spec == "uniform":
-        return [1.0] * n
-    if spec == "degree":
-        return [float(max(1, len(graph.neighbors(n, rank)))) for rank in range(n)]
-    text = Path(spec).read_text() if Path(spec).is_file() else spec
-    try:
-        numbers = [float(word) for word in text.replace(",", " ").split()]
-    except ValueError:
-        raise ValueError(f"must be {_LAMBDA}; this is neither a list of numbers nor a file") from None
-    if len(numbers) != n:
-        raise ValueError(f"has {len(numbers)} numbers for {n} ranks; set one for every rank")
-    if not all(0 < number < math.inf for number in numbers):
-        raise ValueError("all numbers must be positive and finite")
-    if abs(math.fsum(numbers) - 1) > 1e-6 and not all(number.is_integer() for number in numbers):
-        raise ValueError(f"sum to {math.fsum(numbers):g}; fractions must sum to 1, only integers (counts) need not")
-    return numbers
 
 
 def summary_text(graph: Topology, n: int) -> str:

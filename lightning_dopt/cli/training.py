@@ -16,6 +16,7 @@ from lightning_dopt._checks import similar
 from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, one_line
+from lightning_dopt.files import FileError
 from lightning_dopt.lightning import PACKAGE, LightningModule, MisconfigurationException, StrategyRegistry
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.resume.rank_files import HasStore
@@ -119,7 +120,9 @@ def train(arguments: Sequence[str] | None) -> None:
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Whether a strategy has raised an error on purpose: it refuses the module, the Trainer or a checkpoint."""
+    """Check for an error that was raised on purpose: a file, the module, the Trainer or a checkpoint is refused."""
+    if isinstance(error, FileError):
+        return True
     where = traceback.extract_tb(error.__traceback__)[-1]
     folders = Path(where.filename).parents
     return _STRATEGIES / "resume" in folders or (
