@@ -37,6 +37,7 @@ class LowRank(Compressor):
         min_ratio: smallest worthwhile compression; a matrix is sent whole unless ``(a + b) r min_ratio < a b``.
         unit: in sums, let receivers get ``P Q^T`` with columns of ``Q`` of length 1: orthonormal up to the angles between them
             (Dion). ``own`` stays the projection.
+        transpose: in sums, factor ``M^T`` if ``a < b``, so that the orthonormal factor is the longer one. The bytes are the same.
 
     Raises:
         ValueError: ``rank`` below 1 or ``min_ratio`` not positive.
@@ -46,10 +47,11 @@ class LowRank(Compressor):
     sums_per_message = 2
     layerwise = True
 
-    def __init__(self, rank: int, min_ratio: float = 2.0, unit: bool = False) -> None:
+    def __init__(self, rank: int, min_ratio: float = 2.0, unit: bool = False, *, transpose: bool = False) -> None:
         self.rank = check_int("LowRank", "rank", rank, 1)
         self.min_ratio = check_float("LowRank", "min_ratio", min_ratio, 0.0, open_low=True)
         self.unit = check_flag("LowRank", "unit", unit)
+        self.transpose = check_flag("LowRank", "transpose", transpose)
 
     def factors(self, shape: Shape) -> tuple[int, int, int] | None:
         """``(a, b, r)`` of a tensor that is sent as two factors, ``None`` if it is sent whole."""
@@ -178,7 +180,7 @@ class LowRank(Compressor):
         if room is None:
             room = Room(_empty_like(xs), _empty_like(xs))
 
-        first = [times(group.matrices, group.q) for group in groups] + [xs[i] for i in whole]
+        first = [group.times(group.q) for group in groups] + [xs[i] for i in whole]
         vector = join(first)
         for i in whole:
             room.put(i, xs[i])
@@ -190,12 +192,12 @@ class LowRank(Compressor):
 
         for group, total in zip(groups, sums, strict=False):
             group.p = orthonormal(total)
-            group.q = transposed_times(group.matrices, group.p)
-            add_products(group.of(room.owns), group.p, group.q, room.factor or 1.0, clear=room.factor is None)
+            group.q = group.transposed_times(group.p)
+            group.add_products(room.owns, group.q, room.factor or 1.0, clear=room.factor is None)
         second = [group.q for group in groups]
         for group, total in zip(groups, split((yield join(second)), second), strict=True):
             group.q = total / size
-            add_products(group.of(room.means), group.p, _unit(group.q) if group.unit else group.q, 1.0, clear=True)
+            group.add_products(room.means, _unit(group.q) if group.unit else group.q, 1.0, clear=True)
             for i, q in zip(group.members, group.q.unbind(), strict=True):
                 states[i]["q"] = q
         return list(room.owns), list(room.means)
@@ -221,14 +223,30 @@ def _leading(m: Tensor, r: int, seed: int) -> tuple[Tensor, Tensor]:
 
 
 class _Group:
-    """Matrices of the same shape and rank during a sum: ``matrices``, ``p`` (count, a, r) and ``q`` (count, b, r)."""
+    """Matrices of the same shape and rank during a sum: ``matrices``, ``p`` (count, a, r) and ``q`` (count, b, r).
+
+    If they are ``transposed``, the factors are those of ``M^T``: ``a`` and ``b`` change places. No matrix is copied for that.
+    """
 
     matrices: list[Tensor]
     p: Tensor
     q: Tensor
 
-    def __init__(self, members: list[int], shape: tuple[int, int], unit: bool) -> None:
-        self.members, self.shape, self.unit = members, shape, unit
+    def __init__(self, members: list[int], shape: tuple[int, int], unit: bool, transposed: bool) -> None:
+        self.members, self.shape, self.unit, self.transposed = members, shape, unit, transposed
+
+    def times(self, q: Tensor) -> Tensor:
+        """Multiply the matrices that are factored by ``q``."""
+        return transposed_times(self.matrices, q) if self.transposed else times(self.matrices, q)
+
+    def transposed_times(self, p: Tensor) -> Tensor:
+        """Multiply their transposes by ``p``."""
+        return times(self.matrices, p) if self.transposed else transposed_times(self.matrices, p)
+
+    def add_products(self, tensors: Sequence[Tensor], q: Tensor, factor: float, clear: bool) -> None:
+        """Add ``factor p q^T`` to the tensors of this group among those of the message, in their own layout."""
+        left, right = (q, self.p) if self.transposed else (self.p, q)
+        add_products(self.of(tensors), left, right, factor, clear)
 
     def of(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Select the tensors of this group from those of the message, as matrices."""
@@ -239,17 +257,18 @@ def _groups(
     codecs: Sequence[Compressor], xs: Sequence[Tensor], states: Sequence[dict[str, Tensor]], generator: torch.Generator
 ) -> list[_Group]:
     """Group the tensors that are sent as factors by shape and rank, each group with its initial ``Q``."""
-    members: dict[tuple[int, int, int, bool], list[int]] = {}
+    members: dict[tuple[int, int, int, bool, bool], list[int]] = {}
     for i, (codec, x) in enumerate(zip(codecs, xs, strict=True)):
         assert isinstance(codec, LowRank)
         matrix = codec.factors(x.shape)
         if matrix:
-            members.setdefault((*matrix, codec.unit), []).append(i)
+            transposed = codec.transpose and matrix[0] < matrix[1]
+            members.setdefault((*matrix, codec.unit, transposed), []).append(i)
     groups = []
-    for (a, b, r, unit), those in members.items():
-        group = _Group(those, (a, b), unit)
+    for (a, b, r, unit, transposed), those in members.items():
+        group = _Group(those, (a, b), unit, transposed)
         group.matrices = group.of(xs)
-        group.q = _starts([states[i].get("q") for i in those], b, r, xs[those[0]], generator)
+        group.q = _starts([states[i].get("q") for i in those], a if transposed else b, r, xs[those[0]], generator)
         groups.append(group)
     return groups
 

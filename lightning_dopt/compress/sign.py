@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from lightning_dopt._checks import check_int
+from lightning_dopt._checks import check_choice, check_flag, check_int
 from lightning_dopt.compress import _native as native
 from lightning_dopt.compress._wire import (
     FlatCompressor,
@@ -35,14 +36,21 @@ class Sign(FlatCompressor):
     Args:
         block: elements that share one scale, in row-major order; at least 1.
         bits: bits per element, 1 to 8.
+        scale: ``"mean"`` magnitude, which has the smallest error, or ``"rms"``, the root mean square, which keeps the norm
+            (1-bit Adam). On Gaussian vectors that is 1.25 times as large; on sparse ones the error exceeds the vector.
+        layerwise: whether each tensor begins a new block.
 
     Raises:
-        ValueError: ``block`` below 1, or ``bits`` outside 1 to 8.
+        ValueError: ``block`` below 1, ``bits`` outside 1 to 8, or an unknown scale.
     """
 
     every_element = True
 
-    def __init__(self, block: int = 4096, bits: int = 1) -> None:
+    def __init__(
+        self, block: int = 4096, bits: int = 1, *, scale: Literal["mean", "rms"] = "mean", layerwise: bool = False
+    ) -> None:
+        self.scale = check_choice("Sign", "scale", scale, ("mean", "rms"))
+        self.layerwise = check_flag("Sign", "layerwise", layerwise)
         self.block = check_int("Sign", "block", block, 1)
         self.bits = check_int("Sign", "bits", bits, 1)
         if bits > 8:
@@ -56,11 +64,13 @@ class Sign(FlatCompressor):
         """Location of the scales of the first bit, one per block; if they are finite, so are the others."""
         return 0, block_count(shape, self.block)
 
-    def contraction(self, shape: Shape) -> float:
+    def contraction(self, shape: Shape) -> float | None:
         """``1 / min(block, d)``, attained by a vector with one nonzero element per block (``sum|x| >= ||x||``).
 
-        Each further bit leaves at most the same part of the rest.
+        Each further bit leaves at most the same part of the rest. The root mean square has no such constant.
         """
+        if self.scale == "rms":
+            return None
         rest = 1.0 - 1.0 / max(1, min(self.block, numel(shape)))
         return 1.0 - rest**self.bits
 
@@ -79,11 +89,23 @@ class Sign(FlatCompressor):
         payload = torch.empty(nbytes, dtype=torch.uint8, device=flat.device)
         scales = section(payload, 0, blocks, torch.float32)
         scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
-        self._means(flat, scales, scratch, not flat.is_cpu)
-        if flat.is_cpu and not math.isfinite(scales.max()):
-            self._means(flat, scales, scratch, True)  # large values overflow when they are summed first
+        if self.scale == "rms":
+            self._root_mean_squares(flat, scales)
+        else:
+            self._means(flat, scales, scratch, not flat.is_cpu)
+            if flat.is_cpu and not math.isfinite(scales.max()):
+                self._means(flat, scales, scratch, True)  # large values overflow when they are summed first
         pack_signs(flat, payload[4 * blocks :])
         return payload
+
+    def _root_mean_squares(self, flat: Tensor, scales: Tensor) -> None:
+        row = 0
+        for first, last, width in tiles(flat.numel(), self.block, flat.device):
+            blocks = flat[first:last].view(-1, width)
+            peaks = blocks.abs().amax(dim=1).clamp_(min=torch.finfo(flat.dtype).tiny)  # squares would overflow
+            norms = torch.linalg.vector_norm(blocks / peaks[:, None], dim=1)
+            scales[row : row + len(blocks)] = norms.div_(math.sqrt(width)).mul_(peaks)
+            row += len(blocks)
 
     def _means(self, flat: Tensor, scales: Tensor, scratch: Tensor, divide_first: bool) -> None:
         row = 0

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
-from lightning_dopt._checks import check_float, check_int
+from lightning_dopt import _later
+from lightning_dopt._checks import check_flag, check_float, check_int
 from lightning_dopt.compress._wire import TILE
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.slots import Lane, real
+
+_LONG_AGO = 2.0**24
+"""A step count of Adam at which its bias corrections are 1."""
 
 
 class FrozenAdam(Correction):
@@ -26,13 +32,16 @@ class FrozenAdam(Correction):
     step is that of the optimizer, with its betas, ``eps``, weight decay and bias corrections. ``m`` is linear in the gradients, so
     its compression can have error feedback; ``v`` is not.
 
-    One bit has no zero, so elements with ``v = 0`` do not move. In a block with larger elements, small ones are sent too large: no
-    element moves further than the largest step of Adam itself, ``lr max(1, (1 - b1) / sqrt(1 - b2))``.
+    One bit has no zero, so elements with ``v = 0`` do not move, and a warning counts them. In a block with larger elements, small
+    ones are sent too large: no element moves further than the largest step of Adam itself, ``lr max(1, (1 - b1) / sqrt(1 - b2))``,
+    divided by ``sqrt(1 - b2 ** after)`` without bias correction.
 
     Args:
         after: Steps before the variance is frozen, the length of the first of two :class:`~lightning_dopt.compress.Phases`.
         stable: Freeze earlier, as soon as the norm of ``v`` has changed by less than this factor in ``1 / (1 - b2)`` steps, if the
             learning rate did not grow meanwhile; the authors use 0.96. ``None`` always takes ``after`` steps.
+        bias_correction: ``False`` steps by ``m / (sqrt(v) + eps)`` from the first step on, as the authors' code does. For that the
+            optimizer's state ``step`` begins at ``2 ** 24``.
 
     Raises:
         ValueError: a number out of range; a plan without a sync of gradients that is exact for ``after`` steps, or with an outer
@@ -46,7 +55,8 @@ class FrozenAdam(Correction):
     directs = True
     needs_gradients = False
 
-    def __init__(self, after: int, stable: float | None = None) -> None:
+    def __init__(self, after: int, stable: float | None = None, *, bias_correction: bool = True) -> None:
+        self.bias_correction = check_flag("FrozenAdam", "bias_correction", bias_correction)
         self.after = check_int("FrozenAdam", "after", after, 0)
         self.stable = None if stable is None else check_float("FrozenAdam", "stable", stable, 0.0, 1.0, open_high=True)
 
@@ -97,6 +107,7 @@ class _BoundFrozenAdam(BoundCorrection):
         """Steps before the variance is frozen."""
         self.seen = torch.zeros(2, dtype=torch.float64)
         """Norm of the variance, and learning rate, when they were last compared."""
+        self._counted = False
 
     @property
     def frozen(self) -> bool:
@@ -116,6 +127,31 @@ class _BoundFrozenAdam(BoundCorrection):
         if self.options.stable is not None and 0 < done < int(self.dense) and self._is_stable(done):
             self.dense.fill_(done)
         self.steps += 1
+        if self.frozen and not self._counted and self.context.rank == 0:
+            self._count_untrained()
+
+    def _count_untrained(self) -> None:
+        """Warn once of elements without a variance. Does not wait for a device."""
+        self._counted = True
+        counts = []
+        for name, parameter in self.context.parameters.items():
+            variance = self.context.inner(name)[0].state.get(parameter, {}).get("exp_avg_sq")
+            none = torch.full((), real(parameter).numel(), device=parameter.device)
+            counts.append(none if variance is None else (real(variance) == 0).sum())
+        sizes = {name: real(parameter).numel() for name, parameter in self.context.parameters.items()}
+        _later.read(torch.stack(counts), partial(_warn_of_untrained, sizes, int(self.dense)))
+
+    def _start_without_correction(self, lane: Lane) -> None:
+        """Create the states of Adam before its first step, with a step count that makes its bias corrections 1."""
+        for place in lane.fields:
+            optimizer, group = self.context.inner(place.name)
+            parameter = self.context.parameters[place.name]
+            state = optimizer.state[parameter]
+            if not state:
+                device = parameter.device if group.get("capturable") or group.get("fused") else "cpu"
+                state["step"] = torch.full((), _LONG_AGO, dtype=torch.float32, device=device)
+                state["exp_avg"] = torch.zeros_like(parameter)
+                state["exp_avg_sq"] = torch.zeros_like(parameter)
 
     def _is_stable(self, done: int) -> bool:
         """Compare the variance with that of ``1 / (1 - b2)`` steps ago; it is the same on all ranks."""
@@ -158,6 +194,8 @@ class _BoundFrozenAdam(BoundCorrection):
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         if not self.frozen:
+            if not self.options.bias_correction:
+                self._start_without_correction(lane)
             return
         since = int(self.steps) - int(self.dense)
         for batch in self._batches(lane):
@@ -170,10 +208,23 @@ class _BoundFrozenAdam(BoundCorrection):
             batch.set_momentum(m)
             root = v.div(1.0 - second**done).sqrt_().add_(eps).mul_(1.0 - first ** (done + since))
             most = max(1.0, (1.0 - first) / math.sqrt(1.0 - second))
+            if not self.options.bias_correction and int(self.dense):
+                most /= math.sqrt(1.0 - second ** int(self.dense))
             batch.of(lane.live).copy_(m.div_(root).clamp_(-most, most))
 
     def state(self) -> dict[str, Tensor]:
         return {"steps": self.steps, "dense": self.dense, "seen": self.seen}
+
+
+def _warn_of_untrained(sizes: Mapping[str, int], dense: int, counts: list[float]) -> None:
+    most, name = max(zip(counts, sizes, strict=True))
+    if most:
+        warnings.warn(
+            f"1-bit Adam will never train {sum(counts):,.0f} elements, {most:,.0f} of them among the {sizes[name]:,} of {name!r}: "
+            f"they had no gradient in {dense} uncompressed steps, so their variance is 0. If they get one later, as rare tokens "
+            "do, raise dense_steps or take efficient_adam",
+            stacklevel=2,
+        )
 
 
 @dataclass

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from lightning_dopt._checks import check_float, check_int
+from typing import Literal
+
+from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.combine import MeanOfSenders, Mixing
 from lightning_dopt.compress import BlockTopK, Compose, Sign
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -20,6 +23,8 @@ def sparseloco(
     outer_lr: float = 1.0,
     block: int = 4096,
     codec: Compressor | None = None,
+    *,
+    mean: Literal["ranks", "senders"] = "ranks",
 ) -> Plan:
     """SparseLoCo: DiLoCo with top-k sparsification, 2-bit values and error feedback instead of outer momentum.
 
@@ -32,6 +37,10 @@ def sparseloco(
     Our choices: a block is a run of consecutive elements of the whole model, where the authors cut each matrix into squares of 64
     by 64. The four values of two bits follow from mean magnitudes, see :class:`~lightning_dopt.compress.Sign`.
 
+    The mean is over all ranks, so that no change is lost or counted twice. The authors' code divides each element by the number of
+    its senders: ``mean="senders"``. An element that ``k`` of ``n`` ranks have sent then moves ``n / k`` times as far, and ranks
+    mostly send different elements. So an ``outer_lr`` of theirs is worth up to ``n`` times as much with the mean over ranks.
+
     Args:
         sync_every: Optimizer steps per round (H); 15 to 100 in the paper.
         ratio: Fraction of each block that is sent, in (0, 1]; 1 to 3 % in the paper, more for longer rounds.
@@ -39,6 +48,7 @@ def sparseloco(
         outer_lr: Outer learning rate.
         block: Elements per block, up to 65536.
         codec: Compresses the values that are sent; ``None`` means ``Sign(bits=2)``.
+        mean: Divide the sum of an element by the number of all ``"ranks"``, or of its ``"senders"``.
 
     Raises:
         ValueError: an option out of range.
@@ -48,4 +58,7 @@ def sparseloco(
     check_int("sparseloco", "sync_every", sync_every, 1)
     check_float("sparseloco", "outer_lr", outer_lr, 0.0, open_low=True)
     largest = Compose(BlockTopK(ratio, block), codec if codec is not None else Sign(bits=2))
-    return Plan([Sync(Every(sync_every), signal="delta", codec=ErrorFeedback(largest, decay), outer=SGD(outer_lr))])
+    by_senders = check_choice("sparseloco", "mean", mean, ("ranks", "senders")) == "senders"
+    combine = MeanOfSenders() if by_senders else Mixing()
+    memory = ErrorFeedback(largest, decay)
+    return Plan([Sync(Every(sync_every), signal="delta", codec=memory, combine=combine, outer=SGD(outer_lr))])

@@ -230,6 +230,8 @@ class OneBitAdamStrategy(ReplicaStrategy):
         stable: End them earlier, once Adam's variance changes by less than this factor, such as 0.96; ``None`` does not.
         clip: Largest L2 norm of each rank's gradient; ``None`` does not clip.
         codec: Compresses the momentum; ``None`` means ``Sign()``.
+        bias_correction: ``False`` leaves out Adam's bias corrections, as DeepSpeed does; steps are then longer.
+        scale: Of the signs: the ``"mean"`` magnitude in blocks, or ``"rms"`` of each tensor, as in DeepSpeed.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.one_bit_adam` for the source.
@@ -241,9 +243,13 @@ class OneBitAdamStrategy(ReplicaStrategy):
         stable: float | None = None,
         clip: float | None = None,
         codec: Compressor | None = None,
+        *,
+        bias_correction: bool = True,
+        scale: Literal["mean", "rms"] = "mean",
         **options: Any,
     ) -> None:
-        super().__init__(plan=plans.one_bit_adam(dense_steps, stable, clip, codec), **options)
+        plan = plans.one_bit_adam(dense_steps, stable, clip, codec, bias_correction=bias_correction, scale=scale)
+        super().__init__(plan=plan, **options)
 
 
 class DionStrategy(ReplicaStrategy):
@@ -258,9 +264,11 @@ class DionStrategy(ReplicaStrategy):
     Args:
         rank: Rank of the factors; a matrix takes ``4 rank (rows + columns)`` bytes.
         momentum: Momentum of matrices, in [0, 1).
-        dense: Pattern on names of the parameters that the module's optimizer trains, besides vectors.
+        dense: Pattern on names of the parameters that the module's optimizer trains, besides vectors, embeddings and the
+            output layer. An empty pattern gives matrix steps to all matrices.
         scale: ``"adamw"`` for learning rates as for AdamW, ``"spectral"`` for those as published, near 0.01.
         clip: Largest L2 norm of each rank's gradient; ``None`` does not clip.
+        transpose: Factor the transpose of matrices with fewer rows than columns, as the authors' code does.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.dion` for the source.
@@ -273,9 +281,11 @@ class DionStrategy(ReplicaStrategy):
         dense: str = "*embed*|*wte*|*wpe*|*head.*",
         scale: Literal["adamw", "spectral"] = "adamw",
         clip: float | None = None,
+        *,
+        transpose: bool = False,
         **options: Any,
     ) -> None:
-        super().__init__(plan=plans.dion(rank, momentum, dense, scale, clip), **options)
+        super().__init__(plan=plans.dion(rank, momentum, dense, scale, clip, transpose=transpose), **options)
 
 
 class LoFiStrategy(ReplicaStrategy):

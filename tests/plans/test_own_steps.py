@@ -191,13 +191,6 @@ def test_demo_takes_less_than_six_bytes_for_a_value() -> None:
 # ---------------------------------------------------------------------- 1-bit Adam
 
 
-class RootMeanSquareSign(Sign):
-    """One bit with the scale of the authors, the root of the mean square."""
-
-    def _means(self, flat: Tensor, scales: Tensor, scratch: Tensor, divide_first: bool) -> None:
-        scales.copy_(flat.view(len(scales), -1).square().mean(1).sqrt())
-
-
 class FeedbackOfMean(Mixing):
     """The second leg of the authors' transport, on each rank: halves of the mean in one bit, with error feedback."""
 
@@ -208,7 +201,7 @@ class FeedbackOfMean(Mixing):
 
     def communicate(self, wire: Any, value: Tensor, state: dict[str, Tensor]) -> Any:
         mixed = (yield from wire.mix(value)).add_(state["error"])
-        sent = torch.cat([RootMeanSquareSign().roundtrip(half) for half in mixed.chunk(2)])
+        sent = torch.cat([Sign(scale="rms").roundtrip(half) for half in mixed.chunk(2)])
         state["error"].copy_(mixed - sent)
         return sent
 
@@ -238,7 +231,7 @@ def test_one_bit_adam_by_numbers() -> None:
     start = torch.zeros(8, dtype=torch.float64)
     dense = run_on(Simulation(Plan([Sync(what="gradients")]), 2, lambda _: {"x": start}, p((8,)), adam), range(1, 5))
     near(dense, 0.177212, -0.177418, 0.177572, -0.177513, 0.177535, -0.177287, 0.177583, -0.177522)
-    sync = Sync(what="gradients", codec=ErrorFeedback(RootMeanSquareSign()), combine=FeedbackOfMean())
+    sync = Sync(what="gradients", codec=ErrorFeedback(Sign(scale="rms")), combine=FeedbackOfMean())
     frozen = run_on(moved_to(Plan([sync], [FrozenAdam(0)]), dense, adam), range(5, 6), 4)
     near(frozen, 0.299806, -0.235073, 0.233736, -0.260702, 0.225643, -0.262126, 0.250923, -0.226683)
     run_on(frozen, range(6, 11), 4)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
+from lightning_dopt.strategies.base import embeddings
 from tests.support.trainer_tools import Trace, flat, on_ranks, trainer
 
 pytestmark = pytest.mark.trainer
@@ -130,5 +133,43 @@ def test_what_would_change_the_steps_is_refused_before_the_first() -> None:
                 trainer("distributed_lion", max_epochs=1, **options).fit(module, letters())
             assert "\n" not in str(refused.value)
         assert run(dopt.DistributedLionStrategy(clip=1.0))[1].norms
+
+    on_ranks(job)
+
+
+def test_dion_leaves_tables_to_the_optimizer_whatever_their_names(tmp_path: Path) -> None:
+    """A run that began with matrix steps for them continues so."""
+
+    class Unnamed(NextLetter):
+        def __init__(self) -> None:
+            super().__init__()
+            self.shared, self.output = self.embed, self.head
+            self.output.weight = nn.Parameter(self.shared.weight.detach().flip(0))
+            del self.embed, self.head
+
+        def loss(self, batch: Any) -> Tensor:
+            (letters,) = batch
+            logits = self.output(self.blocks(self.shared(letters[:, :-1])))
+            return nn.functional.cross_entropy(logits.flatten(0, 1), letters[:, 1:].flatten())
+
+    def fitted(strategy: Any, steps: int, ckpt_path: Path | None = None) -> Any:
+        torch.manual_seed(0)
+        run = trainer(strategy, max_steps=steps, limit_val_batches=0)
+        run.fit(Unnamed(), DataLoader(TensorDataset(torch.arange(80).view(16, 5) % 11), 2), ckpt_path=ckpt_path)
+        return run
+
+    def job(rank: int) -> None:
+        ddp, dion = (fitted(strategy, 1).lightning_module for strategy in ("ddp", "dion"))
+        torch.testing.assert_close(dion.shared.weight, ddp.shared.weight)
+        torch.testing.assert_close(dion.output.weight, ddp.output.weight)
+        assert not torch.allclose(dion.blocks[0].weight, ddp.blocks[0].weight)
+        with mock.patch.object(embeddings, "tables", return_value=[]):
+            whole = flat(fitted("dion", 3).lightning_module)
+            fitted("dion", 2).save_checkpoint(tmp_path / "earlier.ckpt")
+        with pytest.warns(UserWarning, match="continues as it began") if rank == 0 else nullcontext():
+            assert torch.equal(flat(fitted("dion", 3, tmp_path / "earlier.ckpt").lightning_module), whole)
+        fitted("dion", 2).save_checkpoint(tmp_path / "new.ckpt")
+        resumed = fitted("dion", 3, tmp_path / "new.ckpt")
+        assert torch.equal(flat(resumed.lightning_module), flat(fitted("dion", 3).lightning_module))
 
     on_ranks(job)

@@ -59,6 +59,11 @@ class ReplicaCheckpoints:
         """Whether a replica's state has been read, and not yet restored by :meth:`restore_engine`."""
         return self._restored is not None
 
+    @property
+    def restored_plan(self) -> str | None:
+        """The text of the plan in that state."""
+        return None if self._restored is None else self._restored.get("engine", {}).get("plan")
+
     # ------------------------------------------------------------------ while training
 
     def begin(self) -> None:

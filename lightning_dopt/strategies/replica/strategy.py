@@ -42,6 +42,7 @@ from lightning_dopt.strategies.base.checks import (
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
+from lightning_dopt.strategies.base.embeddings import with_dense_tables
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.start import share_start
@@ -232,6 +233,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         with self._answers("comparison of options"):
             refuse_unequal_ranks(self._options(), module)
         self._resumed = self._checkpoints.restored
+        self.plan = with_dense_tables(self.plan, module, self._checkpoints.restored_plan)
         if not self._resumed:
             self._share_start(module)
         self._connect()

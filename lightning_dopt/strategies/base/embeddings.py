@@ -1,0 +1,57 @@
+"""Keep embeddings and output layers out of the matrix steps of Dion. A plan knows parameters by their names only."""
+
+from __future__ import annotations
+
+import copy
+import glob
+
+from torch import nn
+
+from lightning_dopt._earlier.defaults import is_text_of
+from lightning_dopt.corrections import MatrixStep
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.plan import Plan
+from lightning_dopt.what import matches
+
+
+def tables(module: nn.Module) -> list[str]:
+    """Return the names of the trainable matrices with a row for each token: embeddings and the output layer.
+
+    The output layer is the one that a model of transformers declares, or the last linear layer if it has a row for each row of
+    an embedding.
+    """
+    layers = list(module.modules())
+    embeddings = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
+    last = [layer for layer in layers if isinstance(layer, nn.Linear)][-1:]
+    outputs = [layer for layer in last if any(layer.out_features == each.num_embeddings for each in embeddings)]
+    outputs += [layer.get_output_embeddings() for layer in layers if hasattr(layer, "get_output_embeddings")]  # type: ignore[operator]
+    weights = {id(getattr(layer, "weight", None)) for layer in (*embeddings, *outputs)}
+    return [name for name, p in module.named_parameters() if id(p) in weights and p.requires_grad]
+
+
+def with_dense_tables(plan: Plan, module: nn.Module, begun: str | None = None) -> Plan:
+    """Return a plan that leaves the module's :func:`tables` to its optimizer, like the parameters that its pattern excepts.
+
+    Args:
+        plan: Any plan. It is returned unchanged unless it takes matrix steps on all parameters but some.
+        module: The module.
+        begun: The text of the plan in the checkpoint of a resumed run, which continues as it began.
+    """
+    hidden = next((c.match for c in plan.corrections if isinstance(c, MatrixStep) and c.match.startswith("!")), None)
+    if hidden is None or not any(sync.what.match == hidden[1:] for sync in plan):
+        return plan
+    missed = [name for name in tables(module) if matches(name, hidden)]
+    if not missed:
+        return plan
+    if begun is not None and is_text_of(begun, plan):
+        rank_zero_warn(
+            f"the resumed run continues as it began, with matrix steps for {missed[0]!r}; a new run would leave embeddings and "
+            "the output layer to the optimizer"
+        )
+        return plan
+    wider = "|".join([hidden, *map(glob.escape, missed)])
+    patterns = {hidden: wider, hidden[1:]: wider[1:]}
+    changed = copy.deepcopy(plan)
+    for part in (*(sync.what for sync in changed), *(c for c in changed.corrections if isinstance(c, MatrixStep))):
+        part.match = patterns.get(part.match, part.match)
+    return changed
