@@ -36,6 +36,7 @@ if TYPE_CHECKING or PACKAGE == "lightning":
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import _update_dataloader as update_dataloader
     from lightning.pytorch.utilities.exceptions import SIGTERMException
+    from lightning.pytorch.utilities.exceptions import _TunerExitException as TunerExit
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     import lightning_fabric as fabric
@@ -45,6 +46,7 @@ else:
     from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import _update_dataloader as update_dataloader
     from pytorch_lightning.utilities.exceptions import SIGTERMException
+    from pytorch_lightning.utilities.exceptions import _TunerExitException as TunerExit
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 VERSION: str = pytorch.__version__
@@ -100,6 +102,7 @@ __all__ = [
     "Trainer",
     "TrainerFn",
     "TrainerStatus",
+    "TunerExit",
     "is_overridden",
     "move_data_to_device",
     "rank_zero_info",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt.lightning import Trainer
-from lightning_dopt.strategies import SlowLinkStrategy
+from lightning_dopt.strategies import PlannedStrategy, SlowLinkStrategy
 
 
 def rate_factor(trainer: Trainer) -> float:
@@ -11,10 +11,16 @@ def rate_factor(trainer: Trainer) -> float:
 
     Adam divides by the noise of one replica's batch, which is larger than that of DDP's batch, and results of rounds come late.
     So at DDP's rate the mean of the replicas moves more slowly, which a short run does not make up for. The measurements are in
-    ``docs/slow_links.md``.
+    ``docs/measurements/slow_links.md``.
     """
     strategy = trainer.strategy
     if not isinstance(strategy, SlowLinkStrategy):
         return 1.0
     site = max(sync.topology.site_size or 1 for sync in strategy.plan)
     return 2.0 if trainer.world_size > site else 1.0
+
+
+def planned_factor(trainer: Trainer) -> float:
+    """Return the same for ``strategy="planned"``. Schedules ask in every step: the method is chosen in the first one."""
+    strategy = trainer.strategy
+    return 2.0 if isinstance(strategy, PlannedStrategy) and strategy.method == "slow_link" else 1.0

@@ -22,8 +22,8 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.bilevel import BilevelStrategy
 from lightning_dopt.strategies.elastic import ElasticStrategy
-from lightning_dopt.strategies.planned.trial import same_random_numbers
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.resume.rng import same_random_numbers
 
 _DROPOUT = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
 

@@ -11,9 +11,10 @@ from lightning_dopt.cli.methods import add_run, model_and_options
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.training import DoptCLI
 from lightning_dopt.comm import Link
-from lightning_dopt.lightning import Callback, DummyLogger, LightningModule, Trainer
+from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer
 from lightning_dopt.planner import choose, report
-from lightning_dopt.strategies import PlannedStrategy
+from lightning_dopt.planner.run import COPY_SPEEDS
+from lightning_dopt.strategies.planned.measurement import Measurement, SilenceCallbacks
 from lightning_dopt_command import BadInputError
 
 FILE = "planned.yaml"
@@ -32,10 +33,37 @@ def tune(arguments: Sequence[str]) -> str:
     )
     add_run(parser, steps=10_000)
     _add_options(parser)
+    _add_facts(parser)
     model, given = model_and_options(parser, parser.parse_args(words))
     link = Link(given.mbit or 0.0, given.ms or 0.0)
     step_seconds = 0.1 if given.step_seconds is None else given.step_seconds
-    return report(choose(given.n, model.shapes, given.steps, link, step_seconds, given.prefer, given.max_loss))
+    choice = choose(
+        given.n,
+        model.shapes,
+        given.steps,
+        link,
+        step_seconds,
+        given.prefer,
+        given.max_loss,
+        within=given.within,
+        pretrained=given.pretrained,
+        validate_every=given.validate_every,
+        save_every=given.save_every,
+        copy_speed=COPY_SPEEDS[given.device],
+        memory=given.memory,
+        other_memory=given.other_memory or 0,
+    )
+    return report(choice)
+
+
+def _add_facts(parser: Any) -> None:
+    """Add the options for facts that ``-c`` reads from the module and the Trainer."""
+    parser.add_argument("--within", type=count, default=1, help="ranks per node; --mbit is then the node's link")
+    parser.add_argument("--validate_every", type=int, default=0, help="optimizer steps between two validations")
+    parser.add_argument("--save_every", type=int, default=0, help="optimizer steps between two checkpoints")
+    parser.add_argument("--device", choices=list(COPY_SPEEDS), default="gpu", help="sets the speed of encoding")
+    parser.add_argument("--memory", type=count, help="bytes of memory of a rank's device, such as 24G")
+    parser.add_argument("--other_memory", type=count, help="bytes of it for frozen weights and activations")
 
 
 def _add_options(parser: Any) -> None:
@@ -44,6 +72,7 @@ def _add_options(parser: Any) -> None:
     parser.add_argument("--step_seconds", type=float, help="seconds of one inner step of the slowest rank, such as 0.1")
     parser.add_argument("--prefer", choices=["time", "loss"], default="time", help="loss: the lowest loss instead")
     parser.add_argument("--max_loss", type=float, help="highest loss relative to DDP: 0.01 allows 1 %% more")
+    parser.add_argument("--pretrained", action="store_true", help="the run fine-tunes trained weights")
 
 
 def _measured(arguments: Sequence[str]) -> str:
@@ -52,11 +81,11 @@ def _measured(arguments: Sequence[str]) -> str:
         LightningModule,
         subclass_mode_model=True,
         save_config_callback=None,
-        trainer_defaults={"callbacks": _TrainNothing()},
+        trainer_defaults={"callbacks": SilenceCallbacks()},
         args=["fit", *arguments],
     )
     strategy = command.trainer.strategy
-    assert isinstance(strategy, PlannedStrategy)
+    assert isinstance(strategy, Measurement)
     if not strategy.is_global_zero:
         return ""
     if strategy.choice is None:
@@ -66,7 +95,7 @@ def _measured(arguments: Sequence[str]) -> str:
 
 
 class _Tune(DoptCLI):
-    """``dopt fit`` that ends before training."""
+    """``dopt fit`` that ends after a few steps."""
 
     def add_arguments_to_parser(self, parser: Any) -> None:
         """Add the numbers that need not be measured."""
@@ -77,17 +106,7 @@ class _Tune(DoptCLI):
         """Replace the strategy and the loggers of the configuration."""
         given = self.config_init[self.subcommand]
         link = None if given.mbit is None and given.ms is None else Link(given.mbit or 0.0, given.ms or 0.0)
-        strategy = PlannedStrategy(given.prefer, given.max_loss, given.steps, given.step_seconds, link)
+        known = {name: given[name] for name in ("prefer", "max_loss", "steps", "step_seconds")}
+        strategy = Measurement(**known, link=link, pretrained=given.pretrained or None)
+        given.ckpt_path = None  # a resumed run would measure nothing
         return super().instantiate_trainer(strategy=strategy, logger=DummyLogger(), num_sanity_val_steps=0, **options)
-
-
-class _TrainNothing(Callback):
-    """Ends a fit before its first step, without the work of other callbacks except what they do to the module."""
-
-    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Remove the other callbacks once they have set up the module."""
-        trainer.callbacks[:] = [self]  # type: ignore[attr-defined]
-
-    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave nothing to train."""
-        trainer.limit_train_batches = 0

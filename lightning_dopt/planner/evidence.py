@@ -27,11 +27,47 @@ class Measured:
     high: float
     source: str
 
+    @property
+    def range(self) -> tuple[float, float, float]:
+        """The three numbers."""
+        return self.low, self.likely, self.high
+
 
 EXPONENT = Measured(
-    0.04, 0.07, 0.09, "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/slow_links.md"
+    0.04,
+    0.07,
+    0.09,
+    "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/measurements/local_updates.md",
 )
 """The loss falls as ``steps ** -EXPONENT``, so 1 % of loss is worth 15 % more steps."""
+
+SHORT_EXPONENT = Measured(
+    0.1,
+    0.2,
+    0.66,
+    "byte GPTs after 300 and 400 steps: 0.15 to 0.29; both fine-tuning recipes, 64 to 102 steps: 0.1 to 0.66",
+)
+"""The same in runs of a few hundred steps, where the loss falls faster."""
+_SHORT, _LONG = 400, 2000
+"""Steps up to which the second exponent was measured, and from which on the first."""
+
+BACKWARD = 2 / 3
+"""Share of the backward pass in a step, if it was not measured: it has twice the operations of the forward pass."""
+
+UPDATE = 12.0
+"""Time of a step of ``torch.optim.AdamW``, in copies of the parameters: ResNet-18 on one core."""
+
+TRANSFER = Measured(0.91, 1.0, 1.09, "twenty random plans behind shaped links: `python -m benchmarks.forecasts`")
+"""Measured time of waiting relative to its forecast."""
+
+ENCODING = {"ddp": 0.0, "compressed_ddp": 12.0, "terngrad": 16.0, "drive": 30.0, "powersgd": 16.0, "lo_fi": 0.0}
+ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0}
+"""Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round."""
+
+ENCODING_SPEED = Measured(
+    0.5, 1.0, 3.0, "`python -m benchmarks.compressors`: 1 to 124 million elements, with and without C"
+)
+"""Measured time of encoding relative to :data:`ENCODING`."""
 
 PER_ROUND = Measured(
     0.2,
@@ -55,8 +91,30 @@ PER_FEEDBACK = Measured(
 LEFT_OUT = {"int8": 0.0, "e3m0": 0.04, "sign": 0.62}
 """Squared error of a codec relative to the change of the weights in a round, in the same runs."""
 
-GRADIENTS = {"ddp": Loss(0.0, 0.0, 0.0), "compressed_ddp": Loss(0.0, 0.0, 0.0025), "terngrad": Loss(0.0, 0.012, 0.019)}
-"""Loss with compressed gradients: ``python -m benchmarks.end_to_end`` and ``benchmarks.planned``. Seeds differ by 0.25 %."""
+GRADIENTS = {
+    "ddp": Loss(0.0, 0.0, 0.0),
+    "compressed_ddp": Loss(0.0, 0.0, 0.0025),
+    "terngrad": Loss(0.0, 0.012, 0.019),
+    "drive": Loss(0.0, 0.02, 0.046),
+    "powersgd": Loss(0.0, 0.11, 0.115),
+}
+"""Loss with compressed gradients: ``python -m benchmarks.end_to_end`` and ``benchmarks.equal_tokens``. Seeds differ by 0.25 %."""
+
+FINE_TUNING_GRADIENTS = GRADIENTS | {"powersgd": Loss(0.0, 0.03, 0.115)}
+"""The same from trained weights: ``python -m benchmarks.planned``."""
+
+FINE_TUNING = {
+    "slow_link": Measured(
+        0.0, 0.06, 0.3, "at twice DDP's learning rate: -2.1 and +0.7 % with 8 rounds, below DDP with 12 and 15"
+    ),
+    "diloco": Measured(
+        0.0, 0.3, 1.5, "not measured from trained weights: the likely values of PER_ROUND for pictures and text"
+    ),
+    "lo_fi": Measured(
+        0.0, 0.06, 0.092, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
+    ),
+}
+"""Loss from trained weights for a round as long as the run."""
 
 _DATA_PARALLEL = 18.129, -0.0953
 _DILOCO = {2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -65,12 +123,45 @@ _FITTED = 35e6, 10e9
 """Parameters of the models in that table."""
 
 
+def exponent(steps: int) -> Measured:
+    """Return the exponent of the loss in a run of so many steps; between the measured lengths it is interpolated."""
+    if steps >= _LONG:
+        return EXPONENT
+    share = min(1.0, math.log(_LONG / steps) / math.log(_LONG / _SHORT))
+    pairs = zip(SHORT_EXPONENT.range, EXPONENT.range, strict=True)
+    low, likely, high = (short**share * long ** (1 - share) for short, long in pairs)
+    return Measured(low, likely, high, SHORT_EXPONENT.source)
+
+
+def fine_tuning(method: str, n: int, parameters: int, steps: int, sync_every: int) -> Loss | None:
+    """Loss of local steps relative to DDP, from trained weights.
+
+    It was measured on two ranks. More ranks add what they add in training from random weights.
+
+    Args:
+        method: A name in :data:`FINE_TUNING`.
+        n: Number of replicas.
+        parameters: Number of trainable parameters.
+        steps: Optimizer steps of the run.
+        sync_every: Steps per round.
+
+    Returns:
+        ``None`` for more than :data:`MOST_RANKS` replicas.
+    """
+    if n > MOST_RANKS:
+        return None
+    many, two = _in_long_runs(n, parameters), _in_long_runs(2, parameters)
+    low, likely, high = (each * sync_every / steps for each in FINE_TUNING[method].range)
+    return Loss(low, likely + many.likely - two.likely, high + many.high)
+
+
 def local_steps(
     n: int, parameters: int, steps: int, sync_every: int, overlap: int, codec: str, pictures: bool = False
 ) -> Loss | None:
     """Loss of DiLoCo and Streaming DiLoCo relative to DDP.
 
-    What arrives late costs its lateness relative to the length of the run; a part that depends on world size and model stays.
+    What arrives late costs its lateness relative to the length of the run; a part that depends on world size and model does not
+    shrink in longer runs.
     Models of pictures lose a fifth of that or nothing: a ConvNeXt on CIFAR-10 ended 2.1 % below to 0.3 % above DDP with rounds
     of 8 to 48 steps (``python -m benchmarks.planned``, ``benchmarks.end_to_end``), and larger ones do as well with 8 to 16 steps
     (arXiv 1808.07217).
@@ -104,10 +195,11 @@ def local_steps(
 
 
 def _in_long_runs(n: int, parameters: int) -> Loss:
-    """The part that more steps do not remove.
+    """The part that is as large in runs of any length. Like the others it is made up by training longer than DDP.
 
     For 178M parameters arXiv 2607.03011 measured 0, 1.0, 2.4 % with 2, 4, 8 ranks, where this says 0.4, 1.2, 2.6 %, and 16.5 %
-    with 128, where this says 14 %. Models below 35M parameters ended up to 0.8 % below DDP (``docs/slow_links.md``).
+    with 128, where this says 14 %. Models below 35M parameters ended up to 0.8 % below DDP
+    (``docs/measurements/local_updates.md``).
     """
     size = min(max(parameters, _FITTED[0]), _FITTED[1])
     logs = {ranks: _log_ratio(ranks, size) for ranks in _DILOCO}

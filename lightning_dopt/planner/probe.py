@@ -1,4 +1,4 @@
-"""Measure the latency and the bandwidth of the links between ranks."""
+"""Measure the latency and the bandwidth of the links between ranks, and the speed of a device's memory."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def measure_link(world: World, device: torch.device) -> Link:
 
     def exchange(nbytes: int) -> float:
         message = torch.zeros(nbytes, dtype=torch.uint8, device=device)
-        _synchronize(device)
+        synchronize(device)
         began = time.perf_counter()
         world.exchange({right: message}, {left: nbytes}, "probe").wait()
-        _synchronize(device)
+        synchronize(device)
         return time.perf_counter() - began
 
     def largest(seconds: float) -> float:
@@ -73,11 +73,25 @@ def link_of(exchange: Callable[[int], float], largest: Callable[[float], float])
     return Link(rounded(8e-6 / seconds_per_byte), rounded(500 * trip))
 
 
+def copy_speed(device: torch.device) -> float:
+    """Measure how many bytes the device copies per second: the best of three copies of 64 MiB, which no cache holds."""
+    source = torch.ones(LARGEST // 4, device=device)
+    target, times = torch.zeros_like(source), []
+    for _ in range(3):
+        synchronize(device)
+        began = time.perf_counter()
+        target.copy_(source)
+        synchronize(device)
+        times.append(time.perf_counter() - began)
+    return rounded(LARGEST / min(times))
+
+
 def rounded(value: float) -> float:
     """Round to three digits, so that the printed number is the one that was used."""
     return float(f"{value:.3g}")
 
 
-def _synchronize(device: torch.device) -> None:
+def synchronize(device: torch.device) -> None:
+    """Wait until the device has done its work."""
     if device.type != "cpu":
         getattr(torch, device.type).synchronize(device)

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from lightning_dopt._units import as_seconds, number
 from lightning_dopt.comm.link import Link
-from lightning_dopt.planner.choice import Options, Run, candidate, choose
+from lightning_dopt.planner.choice import Prefer, choose_for
+from lightning_dopt.planner.cost import Options, candidate
+from lightning_dopt.planner.run import Run
 
 CLEARLY = 1.15
 """Ratio of times from which on a difference counts."""
@@ -21,10 +23,15 @@ class PlanWatch:
         run: What it was chosen for.
         method: As in :class:`~lightning_dopt.planner.Candidate`.
         options: Its arguments.
+        prefer: As in :func:`~lightning_dopt.planner.choose`.
+        max_loss: Likewise.
     """
 
-    def __init__(self, run: Run, method: str, options: Options) -> None:
+    def __init__(
+        self, run: Run, method: str, options: Options, prefer: Prefer = "time", max_loss: float | None = None
+    ) -> None:
         self.run, self.method, self.options = run, method, options
+        self.prefer, self.max_loss = prefer, max_loss
         self._seen = run.step_seconds, self._seconds(run)
         self._finding = ""
         self._streak = 0
@@ -46,12 +53,11 @@ class PlanWatch:
         return candidate(self.method, self.options, run).seconds_per_step
 
     def _compare(self, step_seconds: float, total: float) -> str:
-        run = replace(self.run, step_seconds=step_seconds)
+        backward = self.run.backward_seconds and self.run.backward_seconds * step_seconds / self.run.step_seconds
+        run = replace(self.run, step_seconds=step_seconds, backward_seconds=backward)
         run = replace(run, link=self._link(run, total))
-        best = choose(
-            run.n, run.parameters, run.steps, run.link, run.step_seconds, jitter_seconds=run.jitter_seconds
-        ).best
-        gain = candidate(self.method, self.options, run).seconds_to_loss()[1] / best.seconds_to_loss()[1]
+        best = choose_for(run, self.prefer, self.max_loss).best
+        gain = candidate(self.method, self.options, run).expected_seconds / best.expected_seconds
         if gain < CLEARLY:
             return ""
         return f"{_speeds(run)} instead of {_speeds(self.run)}: {best.name} would reach the same loss {gain:.1f} times as fast"

@@ -21,7 +21,7 @@ from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_warn
 
-from ..rates import rate_factor
+from ..rates import planned_factor, rate_factor
 from ..sites import InputError, on_every_rank
 from .pictures import IGNORED, PictureFolder
 
@@ -203,7 +203,12 @@ class Finetune(LightningModule):
         if not 0 <= steps < math.inf:
             raise InputError("the learning rate decays until the end: set --trainer.max_epochs or --trainer.max_steps")
         warmup = round(self.warmup * steps)
-        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warmup_cosine(step, warmup, int(steps)))
+        trainer, follows = self.trainer, self.lr is None and self.optimizer == "adamw"
+
+        def factor(step: int) -> float:
+            return _warmup_cosine(step, warmup, int(steps)) * (planned_factor(trainer) if follows else 1.0)
+
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:

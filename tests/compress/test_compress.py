@@ -79,6 +79,7 @@ COMPRESSORS: list[Compressor] = [
     Sign(block=100),
     Sign(bits=2),
     Sign(block=100, bits=3),
+    Sign(2**31, scale="rms", layerwise=True),
     DRIVE(),
     DRIVE(block=32),
     TopK(0.1),

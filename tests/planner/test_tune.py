@@ -13,8 +13,8 @@ import lightning_dopt as dopt
 from lightning_dopt import Link, Plan, ReplicaStrategy
 from lightning_dopt.cli import BadInputError, run
 from lightning_dopt.forecast import forecast, square_layers
-from lightning_dopt.planner import Candidate, choose, evidence
-from lightning_dopt.planner.choice import in_one_message
+from lightning_dopt.planner import Candidate, Choice, Run, choose, cost, evidence, report
+from lightning_dopt.planner.cost import in_one_message
 from tests.cli.test_cli import command
 
 SMALL = square_layers(1_030_000, 144)
@@ -25,12 +25,15 @@ LARGE = square_layers(125_000_000, 2048)
     ("n", "model", "link", "step_seconds", "steps", "method", "options"),
     [
         (4, SMALL, Link(20, 25), 0.13, 6000, "streaming_diloco", (12, 2, "e3m0")),
-        (4, SMALL, Link(5, 25), 0.13, 6000, "streaming_diloco", (20, 6, "e3m0")),
+        (4, SMALL, Link(5, 25), 0.13, 6000, "streaming_diloco", (12, 2, "sign")),
         (4, SMALL, Link(1, 5), 0.13, 6000, "streaming_diloco", (16, 4, "sign")),
         (4, SMALL, Link(1000, 1), 0.13, 6000, "compressed_ddp", ()),
-        (4, SMALL, Link(20, 25), 0.13, 200, "terngrad", ()),  # too few rounds for local steps
-        (8, LARGE, Link(100, 40), 1.0, 50_000, "streaming_diloco", (64, 4, "e3m0")),
-        (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "compressed_ddp", ()),
+        (4, SMALL, Link(10_000, 0.1), 0.13, 6000, "ddp", ()),
+        (4, SMALL, Link(20, 25), 0.13, 20, "drive", ()),  # too few rounds for local steps
+        (8, LARGE, Link(100, 40), 1.0, 50_000, "streaming_diloco", (32, 4, "e3m0")),
+        (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "ddp", ()),
+        (8, LARGE, Link(200_000, 0.01), 0.3, 50_000, "ddp", ()),  # the backward pass hides its 35 ms
+        (64, LARGE, Link(1000, 10), 0.5, 20_000, "compressed_ddp", ()),  # local steps may take four times as long
         (4, SMALL, Link(), 0.13, 6000, "ddp", ()),
         (8, LARGE, Link(), 1e-3, 1_000_000, "ddp", ()),
         (130, SMALL, Link(20, 25), 0.13, 6000, "compressed_ddp", ()),  # local steps: nothing was measured
@@ -55,20 +58,121 @@ def test_a_faster_link_is_never_worse() -> None:
 
 
 def test_costs_are_those_of_the_forecast() -> None:
-    """Of all candidates, in the long run: the difference of two forecasts."""
+    """Of all candidates, in the long run: the difference of two forecasts. These know neither encoding nor the backward pass."""
     link = Link(20, 25)
-    for candidate in choose(4, SMALL, 1000, link, 0.13).candidates:
+    for candidate in choose(4, SMALL, 200, link, 0.13, backward_seconds=0.0, copy_speed=1e30).candidates:
         gradients = "sync_every" not in candidate.options
         plan = in_one_message(candidate.plan) if gradients else candidate.plan
         period = int(candidate.options.get("sync_every", 1))
         short, long = (forecast(plan, 4, SMALL, rounds * period, link, 0.13) for rounds in (2, 4))
         assert (long.seconds - short.seconds) / (2 * period) == pytest.approx(candidate.seconds_per_step, rel=0.01)
         assert (long.bytes[0] - short.bytes[0]) / (2 * period) == pytest.approx(candidate.bytes_per_step, rel=0.01)
+        assert candidate.memory == pytest.approx(16 * 1_030_000 + sum(short.memory.values()), rel=0.05)
+
+
+def by_name(choice: Choice) -> dict[str, Candidate]:
+    return {candidate.name: candidate for candidate in choice.candidates}
+
+
+def test_the_backward_pass_hides_all_buckets_but_the_last() -> None:
+    model = {f"layer{k}": (2500, 2500) for k in range(10)}  # ten buckets
+
+    def waiting(mbit: float) -> float:
+        choice = choose(2, model, 1000, Link(mbit), 1.0, backward_seconds=0.5, copy_speed=1e30)
+        return by_name(choice)["ddp"].seconds_per_step - 1.0
+
+    assert waiting(10_000) == pytest.approx(0.02)  # all take 0.2 s
+    assert waiting(1000) == pytest.approx(2.0 - 0.9 * 0.5)
+
+
+def test_slow_encoding_keeps_ddp() -> None:
+    def best(copy_speed: float) -> str:
+        return choose(2, LARGE, 1000, Link(10_000), 0.3, max_loss=0.0, copy_speed=copy_speed).best.method
+
+    assert (best(5e11), best(7e9)) == ("compressed_ddp", "ddp")
+
+
+def test_a_short_fine_tune_takes_local_steps() -> None:
+    choice = choose(2, square_layers(20_000_000), 200, Link(10, 50), 0.5, pretrained=True)
+    assert {"slow_link", "diloco", "lo_fi", "powersgd"} <= {candidate.method for candidate in choice.candidates}
+    assert choice.best.method == "slow_link"
+    assert choice.best.seconds_per_step < 0.51
+    assert "twice the rate" in report(choice)
+
+
+@pytest.mark.parametrize(("n", "steps", "pretrained"), [(2, 3, False), (16, 40, True), (130, 6000, False)])
+def test_every_method_is_in_the_table_or_left_out_with_a_reason(n: int, steps: int, pretrained: bool) -> None:
+    choice = choose(n, SMALL, steps, Link(20, 25), 0.13, max_loss=0.02, pretrained=pretrained)
+    methods = {
+        "ddp",
+        "compressed_ddp",
+        "terngrad",
+        "drive",
+        "powersgd",
+        "diloco",
+        "streaming_diloco",
+        "slow_link",
+        "lo_fi",
+    }
+    missing = methods - {candidate.method for candidate in choice.candidates}
+    left_out = "".join(line for line in report(choice).splitlines() if line.startswith("left out: "))
+    for method in (*missing, "powersgd"):
+        assert method in left_out
+    for candidate in choice.candidates:
+        assert (candidate.name in choice.dropped) == (candidate.loss is None or candidate.loss.likely > 0.02)
+
+
+def test_nodes_become_sites() -> None:
+    """Two sites cost what two ranks do, and lose as little."""
+    link = Link(1000, 20)
+    sites = choose(16, LARGE, 50_000, link, 2.0, within=8).best
+    assert sites.options["within"] == 8
+    assert sites.plan.syncs[0].topology.site_size == 8
+    options = {name: value for name, value in sites.options.items() if name != "within"}
+    two = cost.candidate(sites.method, options, Run(2, LARGE, 50_000, link, 2.0))
+    assert (sites.seconds_per_step, sites.loss) == (two.seconds_per_step, two.loss)
+    assert "sites" in choose(16, LARGE, 50_000, link, 2.0).dropped
+
+
+def test_ranges_take_every_uncertain_number_at_its_end() -> None:
+    for each in choose(64, LARGE, 20_000, Link(1000, 10), 0.5).candidates:
+        low, likely, high = each.seconds_to_loss()
+        steps = each.steps * each.seconds_per_step
+        assert low <= steps * (1 + each.loss.low) ** (1 / evidence.EXPONENT.high) + each.mean_seconds <= likely
+        assert high >= steps * (1 + each.loss.high) ** (1 / evidence.EXPONENT.low) + each.mean_seconds
+
+
+def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts() -> None:
+    link = Link(20, 25)
+    for each in choose(2, SMALL, 60, link, 0.13, pretrained=True, validate_every=18).candidates:
+        told = forecast(each.plan, 2, SMALL, 60, link, validate_every=18)
+        at_the_end = told.bytes[0] if each.method == "lo_fi" else 0  # its only sync
+        assert each.mean_bytes + each.final_bytes == told.mean_bytes + at_the_end, each.name
+    run = Run(2, SMALL, 100, link, 0.1, validate_every=10, save_every=25)
+    assert run.evaluations() == len({*range(10, 101, 10), *range(25, 101, 25)})
+    assert run.evaluations(multiple_of=15) == len({30, 60, 75, 90})
+
+
+def test_memory() -> None:
+    """Weights, gradients and Adam's moments take 2 GB."""
+
+    def choice(memory: float, **options: Any) -> Choice:
+        return choose(8, LARGE, 50_000, Link(100, 40), 1.0, memory=memory, **options)
+
+    roomy, tight, small = choice(24e9), choice(24e9, other_memory=20.7e9), choice(1e9, within=4)
+    assert roomy.fits
+    assert tight.fits
+    assert tight.best.memory <= 24e9 < roomy.best.memory + 20.7e9
+    assert "memory" in tight.dropped[roomy.best.name]
+    assert "offload=True" in report(tight)
+    assert not small.fits
+    assert "\ndoes not fit: a rank needs " in report(small)
+    assert "take ShardedStrategy over at least " in report(small)
 
 
 @pytest.mark.parametrize(
     ("n", "parameters", "steps", "sync_every", "overlap", "codec", "measured"),
-    [  # docs/slow_links.md and docs/end_to_end.md: the loss of DDP is 1.805, 1.306, 1.229 and 2.007
+    [  # docs/measurements/local_updates.md and docs/measurements/compression.md: the loss of DDP is 1.805, 1.306, 1.229 and 2.007
         (4, 1_030_000, 400, 8, 0, "int8", 1.838 / 1.805),
         (4, 1_030_000, 400, 8, 3, "e3m0", 1.920 / 1.805),
         (4, 250_000, 2000, 8, 0, "int8", 1.325 / 1.306),
@@ -93,7 +197,7 @@ def test_the_printed_lines_make_the_chosen_plan(tmp_path: Path) -> None:
     kinds: dict[tuple[str, object], Candidate] = {}
     for candidate in chosen.candidates:
         kinds[candidate.method, candidate.options.get("codec")] = candidate
-    assert len(kinds) == 6
+    assert len(kinds) == 9
     for candidate in kinds.values():
         scope: dict[str, Any] = {"dopt": dopt}
         exec(candidate.python, scope)
@@ -115,7 +219,7 @@ def test_the_command_prints_the_choice(capsys: pytest.CaptureFixture[str]) -> No
     assert "1,030,000 parameters in 5 tensors (4.12 MB), 4 ranks, 6000 steps of 0.13 s, 20 Mbit/s, 25 ms" in text
     assert text.count("\n-> ") == 1
     assert "\n-> streaming_diloco e3m0, every 12 steps " in text
-    assert "why: steps are " in text
+    assert "why: the run is " in text
     assert "\nPython   strategy = dopt.ReplicaStrategy(plan=dopt.plans.streaming_diloco(sync_every=12, " in text
     assert "\nYAML     strategy: {name: streaming_diloco, sync_every: 12, " in text
     run(["tune", "-n", "130", *given.split()])
@@ -130,6 +234,8 @@ def test_the_command_prints_the_choice(capsys: pytest.CaptureFixture[str]) -> No
         ("-n 1", r"choose\(n=1\): must be an integer of at least 2"),
         ("--step-seconds 0", r"choose\(step_seconds=0.0\): must be a number in \(0, inf\)"),
         ("--mbit -3", r"Link\(mbit=-3.0\): must be a number in \[0, inf\)"),
+        ("-n 6 --within 4", r"choose\(within=4\): must divide the 6 ranks"),
+        ("--save-every -1", r"choose\(save_every=-1\): must be an integer of at least 0"),
         ("--parameters x", "--parameters"),
         ("--mbits 3", "did you mean --mbit?"),
         ("--model torch.nn.Identity", "at least one trainable parameter"),

@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import random
+import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+import yaml
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder, ModelCheckpoint
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 import lightning_dopt as dopt
-from lightning_dopt import Link, PlannedStrategy, ReplicaStrategy
+from lightning_dopt import Link, PlannedStrategy, ReplicaStrategy, cli
 from lightning_dopt.forecast import square_layers
 from lightning_dopt.planner import Run, choose
-from lightning_dopt.planner.choice import candidate
+from lightning_dopt.planner.cost import candidate
 from lightning_dopt.planner.probe import link_of, measure_link
 from lightning_dopt.planner.report import slow_rank
 from lightning_dopt.planner.watch import PATIENCE, PlanWatch
+from lightning_dopt.strategies.planned import facts, step_times
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, trainer
 
 SLOW = Link(1, 50)
@@ -95,35 +98,48 @@ def test_measures_real_links(ranks: Callable[..., list[Any]]) -> None:
 # ---------------------------------------------------------------------- training
 
 
-class Careless(Regressor):
-    """Leaves traces wherever a module can: in buffers, metrics, attributes, generators and options of its optimizer."""
+class VirtualTime:
+    """The clock of the measurements in one rank's process. Only training steps advance it."""
 
-    def __init__(self) -> None:
+    now = 0.0
+
+    def perf_counter(self) -> float:
+        return self.now
+
+
+class Careless(Regressor):
+    """Does what a copy of a module cannot do, and leaves traces wherever a second run of its steps would.
+
+    Args:
+        first: Virtual seconds of the first training step.
+        later: Those of the others.
+    """
+
+    def __init__(self, first: float = 0.1, later: float = 0.1) -> None:
         net = lambda: nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))  # noqa: E731
         super().__init__(net, adam, 0.99)
-        self.error, self.losses = MeanMetric(), list[Tensor]()
-        self.noise = torch.Generator().manual_seed(3)
+        self.error, self.seen, self.features = MeanMetric(), list[Tensor](), dict[str, Tensor]()
+        self.noise, self.lock = torch.Generator().manual_seed(3), threading.Lock()
+        self.first, self.later = first, later
+        self.net[0].register_forward_hook(lambda layer, given, out: self.features.update(hidden=out))
+        forward = self.net.forward
+        self.net.forward = lambda x: forward(x.float())
+        self.clock = step_times.time = VirtualTime()
 
     def on_train_start(self) -> None:
-        self.scale = 1.0 + 0.1 * random.random()  # training_step needs this hook
+        self.scale = 1.0 + 0.1 * random.random()
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        time.sleep(0.01)  # long enough to hide messages, on any machine
+        self.clock.now += self.later if self.global_step else self.first
         loss = self.scale * self.loss(batch) * (1 + 0.01 * torch.rand((), generator=self.noise))
-        self.losses.append(loss.detach())
+        assert self.all_gather(loss.detach()).shape == (2,)
+        assert self.trainer.checkpoint_callback is not None
         self.error.update(loss.detach())
         self.log("error", self.error)
-        self.optimizers().param_groups[0]["weight_decay"] = 0.001 * len(self.losses)  # type: ignore[union-attr]
-        return loss
+        return loss + 0.01 * self.features["hidden"].square().mean()
 
-
-class Counts(Callback):
-    """The batches that callbacks see."""
-
-    batches = 0
-
-    def on_train_batch_end(self, *_: Any) -> None:
-        self.batches += 1
+    def on_after_backward(self) -> None:
+        self.seen.append(self.net[0].weight.grad.clone())
 
 
 def _data() -> DataLoader:
@@ -132,32 +148,131 @@ def _data() -> DataLoader:
 
 
 def _run(
-    strategy: Any, module: Regressor, callbacks: Sequence[Callback] = (), ckpt: Any = None
+    strategy: Any, module: Regressor, callbacks: Sequence[Callback] = (), ckpt: Any = None, **options: Any
 ) -> tuple[Tensor, Tensor]:
     """The weights after each step and at the end."""
     torch.manual_seed(0)
     random.seed(0)
-    trace = Trace()
-    trainer(strategy, max_epochs=4, callbacks=[trace, *callbacks]).fit(module, _data(), ckpt_path=ckpt)
+    trace, callbacks = Trace(), callbacks or [ModelCheckpoint(save_top_k=0)]
+    trainer(strategy, max_epochs=4, callbacks=[trace, *callbacks], **options).fit(module, _data(), ckpt_path=ckpt)
     return trace.stacked(), flat(module)
 
 
 def test_equals_the_printed_line() -> None:
-    """Bit for bit."""
+    """Bit for bit: weights, statistics of BatchNorm, and the gradients that hooks see."""
+    cases = [
+        ("streaming_diloco", SLOW, {}),
+        ("compressed_ddp", Link(0.05), {"accumulate_grad_batches": 2, "gradient_clip_val": 0.1}),
+        ("ddp", Link(), {}),
+    ]
 
     def job(rank: int) -> None:
-        planned, counts = PlannedStrategy(steps=10_000, link=SLOW), Counts()
-        found = _run(planned, Careless(), [counts])
-        assert counts.batches == 16
-        assert planned.choice is not None
-        assert planned.choice.best.method == "streaming_diloco"
-        scope: dict[str, Any] = {"dopt": dopt}
-        exec(planned.choice.best.python, scope)
-        fixed = _run(ReplicaStrategy(plan=scope["strategy"].plan, link=SLOW), Careless())
-        assert torch.equal(found[0], fixed[0])
-        assert torch.equal(found[1], fixed[1])
+        for method, link, options in cases:
+            max_loss = 0.0 if method == "compressed_ddp" else None
+            planned, module = PlannedStrategy(max_loss=max_loss, steps=10_000, link=link), Careless()
+            found = _run(planned, module, **options)
+            assert planned.method == method
+            assert int(module.net[1].num_batches_tracked) == 16
+            again = Careless()
+            fixed = _run(ReplicaStrategy(plan=planned.choice.best.plan, link=link), again, **options)
+            assert torch.equal(found[0], fixed[0])
+            assert torch.equal(found[1], fixed[1])
+            assert torch.equal(torch.stack(module.seen), torch.stack(again.seen))
 
     on_ranks(job)
+
+
+def test_a_slow_first_step_is_corrected(tmp_path: Path) -> None:
+    """As with ``torch.compile``. The run changes from DDP or from shorter rounds, and its checkpoints hold the new method."""
+
+    def job(rank: int) -> None:
+        for first, began_with in ((60.0, "ddp"), (0.1, "streaming_diloco")):
+            planned, methods = PlannedStrategy(steps=10_000, link=SLOW), []
+            note = LambdaCallback(on_train_batch_end=lambda *_: methods.append(planned.choice.best))  # noqa: B023
+            save = ModelCheckpoint(tmp_path, began_with, every_n_train_steps=13, save_top_k=-1)
+            module = Careless(first, later=0.002)
+            whole = _run(planned, module, [note, save])
+            assert methods[0].method == began_with
+            assert methods[:7] == [methods[0]] * 7
+            assert methods[7:] == [planned.choice.best] * 9
+            assert planned.engine.plan == planned.choice.best.plan != methods[0].plan
+            assert planned.engine.step == 16
+            assert planned.choice.run.step_seconds == pytest.approx(0.002, rel=0.05)
+            weights = sum(p.numel() for p in module.parameters())
+            at_the_change = planned.all_gather(whole[0][7, :weights])
+            assert torch.equal(*at_the_change)
+            resumed = PlannedStrategy(link=SLOW)
+            _run(resumed, Careless(), [save], tmp_path / f"{began_with}.ckpt")
+            assert resumed.plan == planned.plan
+
+    on_ranks(job)
+
+
+def test_the_learning_rate_finder_does_not_choose_for_the_run(tmp_path: Path) -> None:
+    def job(rank: int) -> None:
+        planned, module = PlannedStrategy(step_seconds=0.01, link=SLOW), Regressor()
+        module.lr = 0.1
+        finder = LearningRateFinder(num_training_steps=60, early_stop_threshold=None, update_attr=False)
+        trainer(planned, max_steps=5, callbacks=[finder], default_root_dir=tmp_path).fit(module, regression())
+        assert planned.choice.run.steps == 5
+        assert planned.engine.plan == planned.choice.best.plan
+
+    on_ranks(job)
+
+
+def test_reads_validations_checkpoints_and_options_from_the_trainer(tmp_path: Path) -> None:
+    def job(rank: int) -> None:
+        planned = PlannedStrategy(steps=10_000, link=SLOW, step_seconds=0.01, pretrained=True)
+        save = ModelCheckpoint(tmp_path, every_n_train_steps=50)
+        options = {"max_steps": 2, "accumulate_grad_batches": 2, "check_val_every_n_epoch": 3, "callbacks": [save]}
+        trainer(planned, **options).fit(Regressor(), regression(), regression())
+        run = planned.choice.run
+        assert (run.validate_every, run.save_every, run.pretrained) == (6, 50, True)
+        assert run.memory > 0
+
+    on_ranks(job)
+
+
+def test_trained_weights_are_told_from_new_ones() -> None:
+    net = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 8), nn.BatchNorm1d(8))
+    assert not facts.is_pretrained(net)
+    assert not facts.is_pretrained(net[0])
+    for norm in (net[1], net[3]):
+        norm.weight.data = torch.linspace(0.5, 1.5, 8)
+    assert facts.is_pretrained(net)
+
+
+def test_tune_measures_a_configuration_and_leaves_only_its_choice(tmp_path: Path) -> None:
+    """No checkpoint, and no hook of the end, which might export the weights of a few steps."""
+    model = {"class_path": f"{__name__}.Exports"}
+    options = {"accelerator": "cpu", "devices": 2, "max_steps": 5000, "enable_progress_bar": False}
+    (tmp_path / "c.yaml").write_text(yaml.safe_dump({"model": model, "trainer": options, "ckpt_path": "last"}))
+
+    def job(rank: int) -> None:
+        os.chdir(tmp_path)
+        sys.argv[1:] = []
+        cli.run(["tune", "-c", "c.yaml", "--mbit", "0.001", "--ms", "500"])
+
+    on_ranks(job)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["c.yaml", "planned.yaml"]
+    assert yaml.safe_load((tmp_path / "planned.yaml").read_text())["trainer"]["strategy"] != "ddp"
+
+
+class Exports(Regressor):
+    def __init__(self) -> None:
+        super().__init__()
+
+    def train_dataloader(self) -> DataLoader:
+        return regression()
+
+    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        assert self.trainer.checkpoint_callback is not None
+        return self.loss(batch)
+
+    def on_train_epoch_end(self) -> None:
+        Path("exported").touch()
+
+    on_train_end = on_train_epoch_end
 
 
 def test_a_resumed_run_measures_nothing(tmp_path: Path) -> None:
@@ -181,16 +296,10 @@ def test_refusals() -> None:
     class Manual(Regressor):
         automatic_optimization = False
 
-    class Locked(Regressor):
-        def __init__(self) -> None:
-            super().__init__()
-            self.lock = threading.Lock()
-
     def job(rank: int) -> None:
         cases: list[tuple[str, Regressor, dict[str, Any]]] = [
             ("needs automatic optimization", Manual(), {"max_epochs": 1}),
             (r"does not know the number of steps, set steps=", Regressor(), {"max_epochs": -1}),
-            (r"cannot copy Locked to measure .*lock.*set step_seconds=", Locked(), {"max_epochs": 1}),
         ]
         for message, module, options in cases:
             with pytest.raises(ValueError, match=message) as error:
@@ -223,7 +332,7 @@ def test_the_watch_reports_a_slower_link_once() -> None:
     assert [k for k, text in enumerate(said) if text] == [PATIENCE - 1]
     text = said[PATIENCE - 1]
     assert text.startswith("0.13 s per step and 4 Mbit/s instead of 0.13 s per step and 20 Mbit/s: streaming_diloco(")
-    assert text.endswith(" would reach the same loss 1.5 times as fast")
+    assert text.endswith(" would reach the same loss 1.6 times as fast"), text[-40:]
 
 
 def test_the_watch_is_silent_where_nothing_is_better() -> None:

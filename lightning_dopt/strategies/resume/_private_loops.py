@@ -35,28 +35,15 @@ def first_batch(trainer: Trainer, device: Any) -> Any:
     return trainer.strategy.batch_to_device(batch, device)
 
 
-def load_early(trainer: Trainer) -> CombinedLoader | None:
-    """Create the training loaders before training begins, which Lightning also does to count the steps.
-
-    Returns ``None`` if there is nothing to train.
-    """
-    trainer.fit_loop.setup_data()
-    return trainer.fit_loop._combined_loader
+def validation_seconds(trainer: Trainer) -> float | None:
+    """The seconds between two validations, if ``val_check_interval`` is a time."""
+    return getattr(trainer, "_val_check_time_interval", None)
 
 
-def forget_loaders(trainer: Trainer, originals: list[Any]) -> None:
-    """Let Lightning create the training loaders again, as its tuners do.
-
-    Args:
-        trainer: The trainer.
-        originals: Loaders that a ``CombinedLoader`` of the user held before.
-    """
-    loop = trainer.fit_loop
-    if loop._data_fetcher is not None:
-        loop._data_fetcher.teardown()
-    if loop._combined_loader is not None:
-        loop._combined_loader.flattened = originals
-    loop._combined_loader = loop._data_fetcher = None
+def save_intervals(saver: Any) -> tuple[int, float]:
+    """The steps and the seconds between two saves of a ``ModelCheckpoint``; 0 where it does not count them."""
+    interval = saver._train_time_interval
+    return saver._every_n_train_steps, interval.total_seconds() if interval else 0.0
 
 
 def begin_pass(trainer: Trainer) -> None:

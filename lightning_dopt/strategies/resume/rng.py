@@ -65,6 +65,18 @@ def set_rng_state(state: dict[str, Any]) -> None:
             functions.set_rng_state(device_state.cpu(), torch.device(kind, k))
 
 
+@contextmanager
+def same_random_numbers() -> Iterator[None]:
+    """After the block, the global random generators continue as if it had not run."""
+    if torch.cuda.is_available():
+        torch.cuda.init()  # type: ignore[no-untyped-call]  # generators that do not exist yet cannot be saved
+    state = rng_state()
+    try:
+        yield
+    finally:
+        set_rng_state(state)
+
+
 def portable_state(device: torch.device) -> dict[str, Any]:
     """As `rng_state`, with the generator of ``device`` only: for another rank, whose device has another index."""
     state = rng_state()

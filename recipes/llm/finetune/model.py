@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import zlib
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -21,7 +20,7 @@ from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
 from lightning_dopt.pipeline.families import family_of
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 
-from ...rates import rate_factor
+from ...rates import planned_factor, rate_factor
 from ...sites import InputError, gather
 from .data import TextData, another_run
 from .examples import IGNORED
@@ -170,9 +169,13 @@ class CausalLM(LightningModule):
             optimizer = torch.optim.SGD(groups, lr=self.lr or usual / 100)
         else:
             optimizer = torch.optim.AdamW(groups, lr=self.lr or usual)
-        factor = partial(_lr_factor, steps=self.trainer.estimated_stepping_batches, warmup=self.warmup)
+        trainer, steps = self.trainer, self.trainer.estimated_stepping_batches
+
         # A function, unlike another callable, is not saved: a run that is extended takes the new number of steps.
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factor(step))
+        def factor(step: int) -> float:
+            return _lr_factor(step, steps, self.warmup) * (1.0 if self.lr else planned_factor(trainer))
+
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     @property

@@ -1,0 +1,285 @@
+"""Time, bytes and memory of a method in a run."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass
+
+import torch
+
+from lightning_dopt import plans
+from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.comm.link import Link
+from lightning_dopt.compress import LowRank
+from lightning_dopt.forecast import forecast
+from lightning_dopt.forecast.closed_form import ClosedForm, closed_form
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.planner import evidence
+from lightning_dopt.planner.evidence import Loss, Measured
+from lightning_dopt.planner.run import Run
+from lightning_dopt.slots import FlatTensors, buckets
+from lightning_dopt.what import Gradients
+
+Options = Mapping[str, int | float | str]
+
+ADAM_COPIES = 4
+"""Copies of the trainable parameters in every method: weights, gradients and Adam's two moments."""
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A method with options, its cost and its expected loss."""
+
+    method: str
+    """``"ddp"``, or a function of :mod:`lightning_dopt.plans`."""
+    options: Options
+    """Arguments of the method."""
+    seconds_per_step: float
+    """Time of an optimizer step, with encoding and waiting."""
+    bytes_per_step: float
+    """Payload bytes that a rank sends per optimizer step; with sites, those that a site sends to others."""
+    loss: Loss | None
+    """Loss relative to DDP after as many steps; ``None`` if nothing was measured."""
+    steps: int
+    """Optimizer steps of the run."""
+    _: KW_ONLY
+    final_bytes: int = 0
+    """Bytes of the mean that makes the final model, if replicas differ at the end."""
+    mean_bytes: int = 0
+    """Bytes of the means for validations and checkpoints before the end."""
+    mean_seconds: float = 0.0
+    """Time of all these means, the final one included."""
+    step_range: tuple[float, float] | None = None
+    """Least and most of :attr:`seconds_per_step`."""
+    exponent: Measured = evidence.EXPONENT
+    """The loss of this run falls as ``steps ** -exponent``."""
+    memory: int = 0
+    """Bytes of memory that a rank needs."""
+
+    @property
+    def total_bytes(self) -> float:
+        """Bytes that a rank sends in the whole run."""
+        return self.steps * self.bytes_per_step + self.mean_bytes + self.final_bytes
+
+    @property
+    def total_seconds(self) -> float:
+        """Time of the run with the given number of steps, without the computing of validations and the writing of files."""
+        return self.steps * self.seconds_per_step + self.mean_seconds
+
+    @property
+    def plan(self) -> Plan:
+        """The plan; for DDP the one that does the same."""
+        return plan_of(self.method, self.options)
+
+    @property
+    def name(self) -> str:
+        """The call that makes the plan, such as ``diloco(sync_every=48)``."""
+        return name_of(self.method, self.options)
+
+    @property
+    def python(self) -> str:
+        """The line of Python that fixes this choice, after ``import lightning_dopt as dopt``."""
+        if self.method == "ddp":
+            return 'strategy = "ddp"'
+        if self.method == "slow_link":
+            return f"strategy = dopt.SlowLinkStrategy{self.name.removeprefix('slow_link')}"
+        return f"strategy = dopt.ReplicaStrategy(plan=dopt.plans.{self.name})"
+
+    @property
+    def yaml(self) -> str:
+        """The line that fixes this choice below ``trainer:`` in a configuration file of ``dopt fit``."""
+        if self.method == "ddp":
+            return "strategy: ddp"
+        options = "".join(f", {option}: {value}" for option, value in self.options.items())
+        return f"strategy: {{name: {self.method}{options}}}"
+
+    def more_steps(self) -> tuple[float, float, float]:
+        """Steps to the loss that DDP has at the end, as a multiple of DDP's: at least, probably, at most; infinite if unknown."""
+        loss, exponent = self.loss, self.exponent
+        if loss is None:
+            return (math.inf,) * 3
+        return (
+            (1 + loss.low) ** (1 / exponent.high),
+            (1 + loss.likely) ** (1 / exponent.likely),
+            (1 + loss.high) ** (1 / exponent.low),
+        )
+
+    def seconds_to_loss(self) -> tuple[float, float, float]:
+        """Time to the loss that DDP has at the end of the run: at least, probably, at most; infinite if nothing was measured.
+
+        The ends of the range take every uncertain number at its own end: loss, exponent, overlap, encoding and link.
+        """
+        fastest, slowest = self.step_range or (self.seconds_per_step,) * 2
+        fewest, likely, most = (self.steps * factor for factor in self.more_steps())
+        return (
+            fewest * fastest + evidence.TRANSFER.low * self.mean_seconds,
+            likely * self.seconds_per_step + self.mean_seconds,
+            most * slowest + evidence.TRANSFER.high * self.mean_seconds,
+        )
+
+    @property
+    def expected_seconds(self) -> float:
+        """The time that decides: the geometric mean of :meth:`seconds_to_loss`, so that an uncertain gain counts less."""
+        return float(math.prod(self.seconds_to_loss()) ** (1 / 3))
+
+
+def name_of(method: str, options: Options) -> str:
+    """Return the call of a method as text."""
+    arguments = ", ".join(f"{option}={value!r}" for option, value in options.items())
+    return "ddp" if method == "ddp" else f"{method}({arguments})"
+
+
+def plan_of(method: str, options: Options) -> Plan:
+    """Create the plan of a method; for DDP the one that does the same."""
+    return Plan([Sync(what="gradients")]) if method == "ddp" else plans.published()[method](**options)
+
+
+def codec_of(method: str, options: Options) -> str:
+    """Return the name of a method's codec in :data:`evidence.ENCODING`."""
+    return str(options.get("codec", "e3m0" if method == "slow_link" else method))
+
+
+def overlap_of(method: str, options: Options) -> int:
+    """Return the steps that a message of a method may travel."""
+    return max(sync.apply.delay for sync in plan_of(method, options))
+
+
+def candidate(method: str, options: Options, run: Run) -> Candidate:
+    """Forecast the cost and the loss of a method, which must be one that :func:`choose` considers."""
+    every = int(options.get("sync_every", 1))
+    cost = _gradients(method, run) if method in evidence.GRADIENTS else _rounds(method, options, run)
+    nbytes, waiting = cost
+    copy = 4 * run.count / run.copy_speed
+    encoding = evidence.ENCODING[codec_of(method, options)] * copy / every
+    fixed = run.step_seconds + _jitter(method, options, run)
+    low, likely, high = (
+        fixed + wait * transfer + encoding * speed
+        for wait, transfer, speed in zip(waiting, evidence.TRANSFER.range, evidence.ENCODING_SPEED.range, strict=True)
+    )
+    means, last = _means(method, every, run)
+    mean = all_reduce_bytes(4 * run.count, run.n)
+    return Candidate(
+        method,
+        options,
+        likely,
+        nbytes,
+        _loss(method, options, run),
+        run.steps,
+        final_bytes=last * mean,
+        mean_bytes=(means - last) * mean,
+        mean_seconds=means * run.link.all_reduce(4 * run.count, run.n),
+        step_range=(low, high),
+        exponent=evidence.exponent(run.steps),
+        memory=int(4 * run.count * (ADAM_COPIES + _copies(method, options)) + run.other_memory),
+    )
+
+
+def _loss(method: str, options: Options, run: Run) -> Loss | None:
+    if method in evidence.GRADIENTS:
+        return (evidence.FINE_TUNING_GRADIENTS if run.pretrained else evidence.GRADIENTS)[method]
+    replicas = run.n // int(options.get("within", 1))
+    every, overlap = int(options.get("sync_every", run.steps)), overlap_of(method, options)
+    if run.pretrained:
+        return evidence.fine_tuning(method, replicas, run.count, run.steps, every)
+    pictures = any(len(shape) == 4 for shape in run.parameters.values())  # of a 2D convolution
+    return evidence.local_steps(replicas, run.count, run.steps, every, overlap, codec_of(method, options), pictures)
+
+
+def _means(method: str, every: int, run: Run) -> tuple[int, int]:
+    """Count the means of the replicas in a run, and those of them at its end."""
+    if method in evidence.GRADIENTS:
+        return 0, 0
+    if method == "diloco":  # right after a round its replicas are equal
+        return run.evaluations() - run.evaluations(every), int(run.steps % every > 0)
+    return run.evaluations(), 1
+
+
+def _jitter(method: str, options: Options, run: Run) -> float:
+    """Seconds per step that ranks wait for the slowest; its delays average out over the steps of a round."""
+    if "within" in options:
+        return run.jitter_seconds
+    if method == "lo_fi" or overlap_of(method, options):
+        return 0.0
+    return run.jitter_seconds / math.sqrt(int(options.get("sync_every", 1)))
+
+
+# ---------------------------------------------------------------------- bytes and waiting per step: least, likely, most
+
+
+def _gradients(method: str, run: Run) -> tuple[float, tuple[float, ...]]:
+    """Gradients travel in buckets during the backward pass: the first leaves when it is full, the last one after the pass."""
+    message = _message(method, run)
+    whole = message.seconds_per_step
+    latency = min(whole, run.link.all_reduce(0, run.n) if method in ("ddp", "powersgd") else run.link.latency)
+    first, last = _outer_buckets(run)
+    backward = evidence.BACKWARD * run.step_seconds if run.backward_seconds is None else run.backward_seconds
+    waiting = max(whole - (1 - first) * backward, latency + last * (whole - latency))
+    return message.bytes_per_step, (waiting, waiting, whole)  # a busy processor may hide nothing
+
+
+def _message(method: str, run: Run) -> ClosedForm:
+    """The cost of all gradients in one message."""
+    if method == "powersgd":  # two sums, one for each factor
+        nbytes = sum(LowRank(4).payload_bytes(shape) for shape in run.parameters.values())
+        seconds = run.link.all_reduce(nbytes, run.n) + run.link.all_reduce(0, run.n)
+        return ClosedForm(all_reduce_bytes(nbytes, run.n), seconds)
+    link = _shared_link(run) if method == "compressed_ddp" else run.link
+    found = closed_form(in_one_message(plan_of(method, {})), run.n, {"all": (run.count,)}, link)
+    assert found is not None
+    return found
+
+
+def _shared_link(run: Run) -> Link:
+    """A rank's part of its node's link, for messages to all other ranks. A ring crosses that link only once."""
+    if not run.has_sites:
+        return run.link
+    return Link(run.link.mbit * (run.n - 1) / (run.within * (run.n - run.within)), run.link.ms)
+
+
+def _outer_buckets(run: Run) -> tuple[float, float]:
+    """The shares of the first and the last bucket in all gradients."""
+    flat = FlatTensors({name: torch.empty(tuple(shape), device="meta") for name, shape in run.parameters.items()})
+    parts = buckets(flat.lanes[0], 1e6 * Gradients().bucket_mb)
+    return parts[-1].numel / run.count, parts[0].numel / run.count
+
+
+def _rounds(method: str, options: Options, run: Run) -> tuple[float, tuple[float, ...]]:
+    if method == "lo_fi":
+        return 0.0, (0.0, 0.0, 0.0)
+    found = between_replicas(method, options, run)
+    waiting = found.seconds_per_step - run.step_seconds
+    return found.bytes_per_step, (waiting, waiting, waiting)
+
+
+def between_replicas(method: str, options: Options, run: Run) -> ClosedForm:
+    """Forecast the rounds of a method with local steps. A site counts as one rank: links inside it take no time."""
+    plan = plan_of(method, {option: value for option, value in options.items() if option != "within"})
+    within = int(options.get("within", 1))
+    link = run.link if within > 1 else _shared_link(run)
+    found = closed_form(plan, run.n // within, run.parameters, link, run.step_seconds)
+    assert found is not None
+    return found
+
+
+def in_one_message(plan: Plan) -> Plan:
+    """Return the same plan with all gradients in one message."""
+    return Plan([Sync(**{**sync.arguments(), "what": Gradients(bucket_mb=0)}) for sync in plan])
+
+
+# ---------------------------------------------------------------------- memory
+
+
+def _copies(method: str, options: Options) -> float:
+    """Copies of the trainable parameters that a plan keeps. They depend neither on the length of rounds nor on the model."""
+    return _copies_of_kind(method, options.get("codec"), "within" in options)
+
+
+@functools.cache
+def _copies_of_kind(method: str, codec: str | None, sites: bool) -> float:
+    options: dict[str, int | str] = {} if codec is None else {"codec": codec}
+    options |= {"within": 2} if sites else {}
+    shapes = {f"layer.{k}.weight": (1024, 1024) for k in range(12)}
+    memory = forecast(plan_of(method, options), 4, shapes, steps=1).memory
+    return sum(memory.values()) / (4 * 12 * 1024**2)

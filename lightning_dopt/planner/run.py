@@ -1,0 +1,78 @@
+"""The facts about a training run that the choice of a method depends on."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import KW_ONLY, dataclass
+
+from lightning_dopt._checks import check_flag, check_float, check_int
+from lightning_dopt.comm.link import Link
+from lightning_dopt.forecast import Shapes
+
+COPY_SPEEDS = {"gpu": 5e11, "cpu": 7e9}
+"""Bytes that a device is assumed to copy per second, if that was not measured."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A model, its ranks and their links; :func:`choose` describes the fields."""
+
+    n: int
+    parameters: Shapes
+    steps: int
+    link: Link
+    step_seconds: float
+    jitter_seconds: float = 0.0
+    _: KW_ONLY
+    within: int = 1
+    pretrained: bool = False
+    validate_every: int = 0
+    save_every: int = 0
+    backward_seconds: float | None = None
+    copy_speed: float = COPY_SPEEDS["gpu"]
+    memory: float | None = None
+    other_memory: float = 0.0
+
+    def check(self, owner: str) -> None:
+        """Check the ranges of all fields.
+
+        Raises:
+            ValueError: one is out of range.
+        """
+        check_int(owner, "n", self.n, 2)
+        check_int(owner, "steps", self.steps, 1)
+        check_int(owner, "within", self.within, 1)
+        check_int(owner, "validate_every", self.validate_every, 0)
+        check_int(owner, "save_every", self.save_every, 0)
+        check_flag(owner, "pretrained", self.pretrained)
+        check_float(owner, "step_seconds", self.step_seconds, 0.0, open_low=True)
+        check_float(owner, "jitter_seconds", self.jitter_seconds, 0.0)
+        check_float(owner, "copy_speed", self.copy_speed, 0.0, open_low=True)
+        check_float(owner, "other_memory", self.other_memory, 0.0)
+        if self.backward_seconds is not None:
+            check_float(owner, "backward_seconds", self.backward_seconds, 0.0, self.step_seconds)
+        if self.memory is not None:
+            check_float(owner, "memory", self.memory, 0.0, open_low=True)
+        if self.n % self.within:
+            raise ValueError(f"{owner}(within={self.within}): must divide the {self.n} ranks")
+        if not self.count:
+            raise ValueError(f"{owner}(parameters={dict(self.parameters)}): must have at least one trainable parameter")
+
+    @property
+    def count(self) -> int:
+        """Number of trainable elements."""
+        return sum(math.prod(shape) for shape in self.parameters.values())
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether there are several nodes with several ranks each."""
+        return 1 < self.within < self.n
+
+    def evaluations(self, multiple_of: int = 1) -> int:
+        """Count the steps with a validation, a checkpoint or the end of the run, among the multiples of a number."""
+        periods = [period for period in (self.validate_every, self.save_every) if period]
+        before_end = self.steps - 1
+        count = sum(before_end // math.lcm(period, multiple_of) for period in periods)
+        if len(periods) == 2:
+            count -= before_end // math.lcm(*periods, multiple_of)
+        return count + (self.steps % multiple_of == 0)
