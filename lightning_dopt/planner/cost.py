@@ -222,13 +222,18 @@ def _gradients(method: str, run: Run) -> tuple[float, tuple[float, ...]]:
 def _message(method: str, run: Run) -> ClosedForm:
     """The cost of all gradients in one message."""
     if method == "powersgd":  # two sums, one for each factor
-        nbytes = sum(LowRank(4).payload_bytes(shape) for shape in run.parameters.values())
+        nbytes = factor_bytes(run)
         seconds = run.link.all_reduce(nbytes, run.n) + run.link.all_reduce(0, run.n)
         return ClosedForm(all_reduce_bytes(nbytes, run.n), seconds)
     link = _shared_link(run) if method == "compressed_ddp" else run.link
     found = closed_form(in_one_message(plan_of(method, {})), run.n, {"all": (run.count,)}, link)
     assert found is not None
     return found
+
+
+def factor_bytes(run: Run) -> int:
+    """Return the bytes of a message of ``powersgd()``."""
+    return sum(LowRank(4).payload_bytes(shape) for shape in run.parameters.values())
 
 
 def _shared_link(run: Run) -> Link:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from lightning_dopt.planner.cost import Options, between_replicas
+from lightning_dopt.planner.cost import Options, between_replicas, factor_bytes
 from lightning_dopt.planner.run import Run
 
 Call = tuple[str, Options]
@@ -20,8 +20,12 @@ GATHERED = 8
 
 def calls(run: Run) -> tuple[list[Call], dict[str, str]]:
     """Return the calls to forecast, and the reason against each method that has none."""
-    found: list[Call] = [("ddp", {}), ("compressed_ddp", {}), ("powersgd", {})]
+    found: list[Call] = [("ddp", {}), ("compressed_ddp", {})]
     dropped: dict[str, str] = {}
+    if factor_bytes(run) < run.count:
+        found.append(("powersgd", {}))
+    else:
+        dropped["powersgd"] = "the matrices are so narrow that their factors take more bytes than 8 bits"
     for method in ("terngrad", "drive"):
         if run.n <= GATHERED:
             found.append((method, {}))

@@ -122,6 +122,11 @@ def test_every_method_is_in_the_table_or_left_out_with_a_reason(n: int, steps: i
         assert (candidate.name in choice.dropped) == (candidate.loss is None or candidate.loss.likely > 0.02)
 
 
+def test_adapters_are_too_narrow_for_low_rank() -> None:
+    adapters = {f"layer{k}.lora_A": (8, 768) for k in range(8)}
+    assert "narrow" in choose(2, adapters, 200, Link(20), 0.5, pretrained=True).dropped["powersgd"]
+
+
 def test_nodes_become_sites() -> None:
     """Two sites cost what two ranks do, and lose as little."""
     link = Link(1000, 20)

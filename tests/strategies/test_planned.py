@@ -233,6 +233,33 @@ def test_reads_validations_checkpoints_and_options_from_the_trainer(tmp_path: Pa
     on_ranks(job)
 
 
+def test_an_optimizer_that_repeats_its_closure_gets_mean_gradients_each_time() -> None:
+    class Twice(torch.optim.SGD):
+        def step(self, closure: Any = None) -> Any:
+            super().step(closure)
+            return super().step(closure)
+
+    def job(rank: int) -> None:
+        modules = [Regressor(optimizer=lambda parameters: Twice(parameters, lr=0.1)) for _ in range(2)]
+        for strategy, module in zip(("ddp", PlannedStrategy(link=Link())), modules, strict=True):
+            trainer(strategy, max_steps=2).fit(module, regression())
+        torch.testing.assert_close(*map(flat, modules), rtol=0, atol=1e-5)
+
+    on_ranks(job)
+
+
+def test_nodes_of_several_ranks_train_as_sites() -> None:
+    def job(rank: int) -> tuple[Any, Tensor]:
+        os.environ.update(NODE_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
+        planned, trace = PlannedStrategy(steps=10_000, step_seconds=0.1, link=SLOW), Trace()
+        trainer(planned, num_nodes=2, max_steps=2, callbacks=[trace]).fit(Regressor(), regression())
+        return planned.choice.best.options["within"], trace.rows[2]
+
+    within, weights = zip(*on_ranks(job, 4), strict=True)
+    assert within == (2,) * 4
+    assert [torch.equal(weights[0], other) for other in weights] == [True, True, False, False]
+
+
 def test_trained_weights_are_told_from_new_ones() -> None:
     net = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 8), nn.BatchNorm1d(8))
     assert not facts.is_pretrained(net)

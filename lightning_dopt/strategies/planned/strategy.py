@@ -184,20 +184,31 @@ class PlannedStrategy(ReplicaStrategy):
             self._end_passes()  # unless a backward pass has
             return loss
 
-        if self._chosen is not None:
-            out = super().optimizer_step(optimizer, measured, model, **kwargs)
+        if self._chosen is None:
+            out = self._first_step(optimizer, measured, model or self._module, kwargs)
         else:
-            if not self._begun:
-                self._begin_training()
-            out = self.precision_plugin.optimizer_step(
-                optimizer, model=model or self._module, closure=measured, **kwargs
-            )
-            assert self.driver is not None
-            assert self._changes is not None
-            self._changes.stepped()
-            self._sync_parameters(self.driver)
-        if self._has_measured(len(self._steps.passes)):
+            out = super().optimizer_step(optimizer, measured, model, **kwargs)
+        steps = len(self._steps.passes)
+        if self._has_measured(steps):
             self._conclude()
+        elif steps == 1:
+            rank_zero_info(f"measuring {MEASURED} steps; the first suggests {self.method}")
+        return out
+
+    def _first_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]) -> Any:
+        """Take the step in which the method is chosen. Nothing is sent during its first backward pass."""
+        if not self._begun:
+            self._begin_training()
+        driver = self.driver
+        assert driver is not None
+
+        def synchronized() -> Any:  # an optimizer may call it several times
+            return closure() if self._chosen is None else driver.wrap(closure, optimizer)()
+
+        out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=synchronized, **options)
+        assert self._changes is not None
+        self._changes.stepped()
+        self._sync_parameters(driver)
         return out
 
     def _has_measured(self, steps: int) -> bool:
