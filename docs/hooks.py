@@ -44,8 +44,13 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 
 
 def on_page_content(html: str, **_: object) -> str:
-    """Leave the role out of references in docstrings, and the module: ``:class:`~a.b.C` `` becomes ``C``."""
-    return re.sub(r":\w+:<code>~?[\w.]*?(\w+)</code>", r"<code>\1</code>", html)
+    """Shorten references in docstrings, and keep short code and numbers with their units on one line."""
+    html = re.sub(r":\w+:<code>~?[\w.]*?(\w+)</code>", r"<code>\1</code>", html)  # :class:`~a.b.C` becomes C
+    html = re.sub(r"<code>([^\s<]{1,32})</code>", r'<code class="word">\1</code>', html)
+    # Code is skipped, since readers copy it.
+    return re.sub(
+        r"(?s)(<(pre|code)\b.*?</\2>)|(?<=\d) (?=%|(?:m?s|[kMG]B|[MG]?bit/s)\b)", lambda m: m[1] or "&nbsp;", html
+    )
 
 
 def commands() -> str:

@@ -229,6 +229,11 @@ def test_the_reference_has_the_help_of_every_command() -> None:
         assert f"usage: dopt {name}" in page.split(f"## `dopt {name}`")[1].split("\n## ")[0]
 
 
+def test_units_stay_with_their_numbers_but_code_is_copied_as_typed() -> None:
+    html = hooks.on_page_content("<p>5 ms, 2 steps, <code>--ms</code></p><pre><code>wait 5 ms</code></pre>")
+    assert html == '<p>5&nbsp;ms, 2 steps, <code class="word">--ms</code></p><pre><code>wait 5 ms</code></pre>'
+
+
 def test_every_recipe_is_among_the_examples() -> None:
     examples = (DOCS / "reference" / "recipes.md").read_text()
     recipes = ROOT / "recipes"
