@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from lightning_dopt._buffers import kept_values
 from lightning_dopt._random import random_state, set_random_state
 from lightning_dopt.compress._precision import StepPrecision
 
@@ -61,7 +62,7 @@ class Losses:
             self._random = random_state(self._device)
             value = self._evaluate("lower_loss", self._lower_loss)
         else:
-            with self._replayed(), self._unmoved():
+            with self._replayed(), kept_values(self.buffers):
                 value = self._evaluate("lower_loss", self._lower_loss)
         self.values.setdefault("lower", value.detach())
         return value
@@ -81,7 +82,7 @@ class Losses:
         Raises:
             ValueError: ``F`` is not a scalar, or depends on neither.
         """
-        with torch.enable_grad(), self._unmoved():
+        with torch.enable_grad(), kept_values(self.buffers):
             value = self._evaluate("upper_loss", self._upper_loss)
             self.values.setdefault("upper", value.detach())
             found = torch.autograd.grad(value, [*self.upper, *self.lower], allow_unused=True)
@@ -97,15 +98,6 @@ class Losses:
             yield
         finally:
             set_random_state(now, self._device)
-
-    @contextmanager
-    def _unmoved(self) -> Iterator[None]:
-        kept = [b.detach().clone() for b in self.buffers]
-        try:
-            yield
-        finally:
-            for buffer, before in zip(self.buffers, kept, strict=True):
-                buffer.data.copy_(before)  # through data: batch norm's graph saves it, but does not need its value
 
 
 def filled(gradients: Sequence[Tensor | None], tensors: Sequence[Tensor], level: str = "") -> Tensors:

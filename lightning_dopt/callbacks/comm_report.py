@@ -9,6 +9,7 @@ import torch
 
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, TrainerFn
+from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
@@ -75,8 +76,7 @@ class CommReport(Callback):
 
 def _ledger(trainer: Trainer) -> Ledger | None:
     strategy = trainer.strategy
-    world = strategy.world if isinstance(strategy, ReplicaStrategy) else None
-    return world.ledger if world is not None else None
+    return strategy.ledger if isinstance(strategy, BaseStrategy) else None
 
 
 def _of_all_ranks(trainer: Trainer, ledger: Ledger) -> dict[str, torch.Tensor]:

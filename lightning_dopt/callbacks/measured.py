@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import Metric
 
+from lightning_dopt._buffers import kept_buffers
+from lightning_dopt._patch import patched
 from lightning_dopt.lightning import LightningModule, Trainer
 
 
@@ -69,24 +71,19 @@ def _captured(module: LightningModule) -> Iterator[dict[str, tuple[Any, int | No
         logged[name] = (value, batch_size)
 
     metrics = [(parent, name, child) for parent in module.modules() for name, child in _metrics(parent)]
-    buffers = [(b, b.detach().clone()) for b in module.buffers()]
     random = torch.get_rng_state()
     training = [child for child in module.modules() if child.training]
     module.eval()
-    module.log = log  # type: ignore[method-assign]
     for parent, name, child in metrics:
         setattr(parent, name, copy.deepcopy(child))
     try:
-        yield logged
+        with kept_buffers(module), patched(module, log=log):
+            yield logged
     finally:
         for part in training:
             part.training = True
-        del module.log
         for parent, name, child in metrics:
             setattr(parent, name, child)
-        with torch.no_grad():
-            for buffer, before in buffers:
-                buffer.copy_(before)
         torch.set_rng_state(random)
 
 

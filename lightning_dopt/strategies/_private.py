@@ -93,6 +93,11 @@ def layer_sync(strategy: Any) -> object | None:
     return getattr(strategy, "_layer_sync", None)
 
 
+def has_gradient_hooks(parameter: Tensor) -> bool:
+    """Whether ``register_hook`` was called on a tensor."""
+    return bool(getattr(parameter, "_backward_hooks", None))
+
+
 def unwrap_optimizer(optimizer: Any) -> Any:
     """The torch optimizer inside a ``LightningOptimizer`` (or the optimizer itself)."""
     return getattr(optimizer, "_optimizer", optimizer)

@@ -4,24 +4,39 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.contracts.rows import ROWS
+from tests.contracts import promises, rows  # noqa: F401  (they fill the table)
+from tests.contracts.exceptions import DIFFERENT, refusal
+from tests.contracts.subjects import SUBJECTS
+from tests.contracts.table import ROWS
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "works_as_with_ddp.md"
 
-HEAD = """# Tested against DDP
+HEAD = """# Compatibility with DDP
 
-Change `strategy="ddp"` to one of this package's, and what your project does keeps working. Each entry below is a test
-(`tests/contracts`) that trains on two processes with
-`DDPStrategy` and with an exact mean of gradients, compressed gradients, local SGD, DiLoCo and gossip. The number of steps, the
-hooks called and the names logged are the same; all ranks end with
-one model, down to buffers and teachers; with an exact mean of gradients it is the model that DDP ends with.
+Every registered strategy is tested with each entry below, next to `DDPStrategy` in the same processes (`tests/contracts`). The
+strategy either does what DDP does or refuses in one line. The number of steps, the hooks called and the names logged are the same,
+and all ranks end with one model, buffers included. An exact mean of gradients, `"pipeline"` and `"sharded"` end with DDP's model.
 
-Entries with a * do not work with DDP: it fails, or its ranks end with different models. What does not work here is
-[refused](refusals.md) before training starts.
+Entries with a * do not work with DDP. `"elastic_diloco"` is tested here with one worker. Asynchronous strategies and `"planned"`
+depend on the speed of the ranks, so they resume a run but do not repeat it bit for bit.
 
-| | works |
+## Tested uses
+
+| topic | uses |
 |---|---|
 """
+
+EXCEPTIONS = """
+## Refused uses
+
+| strategies | refused |
+|---|---|
+{refused}
+## Differences
+
+| strategies | use | difference |
+|---|---|---|
+{different}"""
 
 TAIL = """
 ## Public projects
@@ -41,13 +56,26 @@ so give it `dopt.GossipStrategy()`, not `"gossip"`.
 """
 
 
+def _names(names):
+    return ", ".join(f"`{name}`" for name in dict.fromkeys(names))
+
+
 def page() -> str:
     """The text of the page."""
     text = HEAD
     for chapter in dict.fromkeys(row.chapter for row in ROWS.values()):
         entries = [row.text + ("" if row.ddp else " *") for row in ROWS.values() if row.chapter == chapter]
         text += f"| {chapter} | {'; '.join(entries)} |\n"
-    return text + TAIL
+    refusing, differing = {}, {}
+    for subject in SUBJECTS.values():
+        uses = "; ".join(row.text for name, row in ROWS.items() if refusal(name, subject) is not None)
+        refusing.setdefault(uses, []).append(subject.name)
+        for (name, family), reason in DIFFERENT.items():
+            if family == subject.family:
+                differing.setdefault((ROWS[name].text, reason), []).append(subject.name)
+    refused = "".join(f"| {_names(names)} | {uses} |\n" for uses, names in refusing.items() if uses)
+    different = "".join(f"| {_names(names)} | {use} | {why} |\n" for (use, why), names in differing.items())
+    return text + EXCEPTIONS.format(refused=refused, different=different) + TAIL
 
 
 if __name__ == "__main__":

@@ -4,98 +4,26 @@ from __future__ import annotations
 
 import copy
 import csv
-import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
 import torchmetrics
+from lightning.fabric.utilities.load import _load_distributed_checkpoint
 from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer, callbacks
 from lightning.pytorch.loggers import CSVLogger
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 from lightning_dopt.lightning import VERSION
-from tests.support.trainer_tools import Regressor, adam, flat, mlp, regression, sgd, trainer
-
-
-@dataclass
-class Run:
-    """One rank's part of one row with one strategy.
-
-    Attributes:
-        strategy: Makes the strategy; every Trainer needs one of its own.
-        rank: This rank.
-        folder: For files, the same on all ranks, empty at first.
-        seen: What else is to be the same on all ranks, and as with DDP.
-    """
-
-    strategy: Callable[[], Any]
-    rank: int
-    folder: Path = field(default_factory=lambda: Path(tempfile.mkdtemp()))
-    seen: dict[str, Any] = field(default_factory=dict)
-
-    def trainer(self, **options: Any) -> Trainer:
-        """A Trainer of two epochs on two ranks."""
-        return trainer(self.strategy(), **{"max_epochs": 2, "default_root_dir": self.folder, **options})
-
-    def fit(
-        self, module: LightningModule, data: Any = None, val: Any = None, ckpt: Any = None, **options: Any
-    ) -> Trainer:
-        """Train on 6 batches a rank and epoch, validate on 2."""
-        made = self.trainer(**options)
-        data = data if data is not None else regression(48)
-        if isinstance(data, LightningDataModule):
-            made.fit(module, datamodule=data, ckpt_path=ckpt)
-        else:
-            made.fit(module, data, val if val is not None else regression(16, seed=5), ckpt_path=ckpt)
-        self.seen["step"] = made.global_step
-        return made
-
-
-@dataclass(frozen=True)
-class Row:
-    """What a row is about.
-
-    Attributes:
-        text: What the user does, for the documentation.
-        chapter: Where it stands there.
-        work: Does it, and returns the module.
-        equal: Whether averaging gradients exactly ends where DDP does; not where numbers are drawn, or DDP itself falls short.
-        ddp: Whether DDP can do it at all.
-    """
-
-    text: str
-    chapter: str
-    work: Callable[[Run], LightningModule]
-    equal: bool = True
-    ddp: bool = True
-
-
-ROWS: dict[str, Row] = {}
-
-
-def row(chapter: str, text: str, equal: bool = True, ddp: bool = True) -> Callable[[Any], Any]:
-    """Enter a function into the table."""
-
-    def enter(work: Callable[[Run], LightningModule]) -> Callable[[Run], LightningModule]:
-        ROWS[work.__name__] = Row(text, chapter, work, equal, ddp)
-        return work
-
-    return enter
-
-
-def still(parameters: Any) -> torch.optim.Optimizer:
-    """An optimizer that moves nothing."""
-    return torch.optim.SGD(parameters, lr=0.0)
-
+from tests.contracts.table import ROWS, Row, Run, flat, row, still, whole
+from tests.support.trainer_tools import Regressor, adam, mlp, regression, sgd
 
 # ---------------------------------------------------------------------- hooks
 
 
-def _filled(where: str, run: Run, ranks: tuple[int, ...] = (0, 1)) -> LightningModule:
+def _filled(where: str, run: Run, ranks: tuple[int, ...] = (0, 1, 2, 3)) -> LightningModule:
     module = Regressor(optimizer=still)
 
     def fill(*_: Any, **__: Any) -> None:
@@ -224,7 +152,7 @@ def logs(run: Run) -> LightningModule:
 
     module = Logs()
     made = run.fit(module)
-    own = ("comm", "consensus")
+    own = ("comm", "consensus", "pipeline", "planned")
     run.seen["logged"] = sorted(name for name in made.callback_metrics if not name.startswith(own))
     return module
 
@@ -279,7 +207,7 @@ def hand_made_ema(run: Run) -> LightningModule:
     made = run.fit(module, callbacks=[HandMadeEMA()])
     run.seen["val_loss"] = float(made.callback_metrics["val_loss"])
     run.fit(plain)
-    torch.testing.assert_close(flat(module), flat(plain), rtol=0, atol=1e-6)  # training does not notice
+    run.same(module, plain, 1e-6)  # training does not notice
     return module
 
 
@@ -306,7 +234,7 @@ def finetuning(run: Run) -> LightningModule:
     module = Regressor()
     before = module.net[0].weight.detach().clone()
     run.fit(module, max_epochs=3, callbacks=[Unfreeze()])
-    assert float((module.net[0].weight - before).abs().max()) > 1e-3
+    assert float((whole(module.net[0].weight) - before).abs().max()) > 1e-3
     return module
 
 
@@ -454,7 +382,7 @@ def master_weights(run: Run) -> LightningModule:
     module, plain = Regressor(optimizer=MasterSGD), Regressor()
     run.fit(module)
     run.fit(plain)
-    torch.testing.assert_close(flat(module), flat(plain), rtol=0, atol=1e-5)
+    run.same(module, plain, 1e-5)
     return module
 
 
@@ -532,13 +460,13 @@ def odd_buffers(run: Run) -> LightningModule:
 def tied_and_unused(run: Run) -> LightningModule:
     class Tied(Net):
         def __init__(self) -> None:
-            super().__init__(optimizer=adam)
+            super().__init__(optimizer=run.subject.optimizer)
             self.tied, self.unused = self.net[0], nn.Linear(3, 3)
 
     module = Tied()
     before = module.unused.weight.detach().clone()
     run.fit(module)
-    assert torch.equal(before, module.unused.weight)
+    assert torch.equal(before, whole(module.unused.weight))
     return module
 
 
@@ -546,12 +474,12 @@ def tied_and_unused(run: Run) -> LightningModule:
 def used_by_one_rank(run: Run) -> LightningModule:
     class Split(Net):
         def __init__(self) -> None:
-            super().__init__(optimizer=adam)
+            super().__init__(optimizer=run.subject.optimizer)
             self.extra = nn.Parameter(torch.zeros(1))
 
         def loss(self, batch: Any) -> Tensor:
             loss = super().loss(batch)
-            return loss + 0.0 * self.extra.sum() if self.training and self.global_rank == 0 else loss
+            return loss + 0.0 * self.extra.sum() if self.training and self.global_rank % run.replicas == 0 else loss
 
     module = Split()
     run.fit(module)
@@ -621,9 +549,9 @@ def configured_model(run: Run) -> LightningModule:
 class Stream(IterableDataset):
     """Data without a length, a part for each rank."""
 
-    def __init__(self, rank: int) -> None:
+    def __init__(self, rank: int, size: int) -> None:
         x, y = regression(48).dataset.tensors
-        self.items = list(zip(x[rank::2], y[rank::2], strict=True))
+        self.items = list(zip(x[rank::size], y[rank::size], strict=True))
 
     def __iter__(self) -> Any:
         return iter(self.items)
@@ -632,7 +560,7 @@ class Stream(IterableDataset):
 @row("Data and loops", "streams of unknown length")
 def streams(run: Run) -> LightningModule:
     module = Regressor()
-    run.fit(module, DataLoader(Stream(run.rank), batch_size=4))
+    run.fit(module, DataLoader(Stream(run.rank % run.replicas, run.replicas), batch_size=4))
     return module
 
 
@@ -708,20 +636,26 @@ def several_trainers(run: Run) -> LightningModule:
 # ---------------------------------------------------------------------- checkpoints
 
 
+def saved_weights(path: Path) -> dict[str, Tensor]:
+    """The weights in a checkpoint; for a folder of shards, as Lightning's documentation says to get them."""
+    if path.is_dir():
+        return _load_distributed_checkpoint(path)["state_dict"]
+    return torch.load(path, weights_only=False)["state_dict"]
+
+
 @row("Checkpoints", "resume within an epoch, from `every_n_train_steps`", equal=False)
 def resumed(run: Run) -> LightningModule:
     def keep() -> Callback:
         return callbacks.ModelCheckpoint(run.folder / "steps", "{step}", every_n_train_steps=4, save_top_k=-1)
 
-    whole, again = Regressor(optimizer=adam), Regressor(optimizer=adam)
-    run.fit(whole, regression(48, shuffle=True), callbacks=[keep()])
+    first, again = (Regressor(optimizer=run.subject.optimizer) for _ in range(2))
+    run.fit(first, regression(48, shuffle=True), callbacks=[keep()])
     torch.manual_seed(99)
     run.fit(again, regression(48, shuffle=True), ckpt=run.folder / "steps" / "step=4.ckpt")
-    ddp = type(run.strategy()).__name__ == "DDPStrategy"
-    if ddp and VERSION.startswith("2.4."):
+    if run.ddp and VERSION.startswith("2.4."):
         run.seen["step"] -= 1  # it takes one step too many there
-    run.seen["exact"] = torch.equal(flat(whole), flat(again)) or ddp
-    assert run.seen["exact"]
+    if not run.ddp:
+        run.same(first, again)
     return again
 
 
@@ -745,9 +679,9 @@ def partial_checkpoint(run: Run) -> LightningModule:
     made = run.fit(module)
     made.save_checkpoint(run.folder / "part.ckpt")
     made.strategy.barrier()
-    for file in run.folder.rglob("*.ckpt"):
-        saved = torch.load(file, weights_only=False)
-        assert set(saved["state_dict"]) == {"net.2.weight", "net.2.bias"}
+    assert set(saved_weights(run.folder / "part.ckpt")) == {"net.2.weight", "net.2.bias"}
+    for file in run.folder.rglob("*-of-*.ckpt"):
+        assert not any("net.0" in name for name in torch.load(file, weights_only=False).get("state_dict", ()))
     again = Adapter()
     run.fit(again, ckpt=run.folder / "part.ckpt", max_epochs=3)
     return again
@@ -765,13 +699,13 @@ def names_of_files(run: Run) -> LightningModule:
 
 @row("Checkpoints", "train for more epochs than were asked for at first", equal=False)
 def more_epochs(run: Run) -> LightningModule:
-    whole, first, rest = Regressor(optimizer=adam), Regressor(optimizer=adam), Regressor(optimizer=adam)
-    run.fit(whole, max_epochs=4)
+    long, first, rest = (Regressor(optimizer=run.subject.optimizer) for _ in range(3))
+    run.fit(long, max_epochs=4)
     made = run.fit(first)
     made.save_checkpoint(run.folder / "two.ckpt")
     made.strategy.barrier()
     run.fit(rest, max_epochs=4, ckpt=run.folder / "two.ckpt")
-    torch.testing.assert_close(flat(whole), flat(rest), rtol=0, atol=1e-6)
+    run.same(long, rest, 1e-6)
     return rest
 
 
@@ -792,6 +726,6 @@ def plain_file(run: Run) -> LightningModule:
     made.save_checkpoint(run.folder / "end.ckpt")
     made.strategy.barrier()
     plain = Regressor()
-    plain.load_state_dict(torch.load(run.folder / "end.ckpt", weights_only=False)["state_dict"])
+    plain.load_state_dict(saved_weights(run.folder / "end.ckpt"))
     assert torch.equal(flat(plain), flat(module))
     return module

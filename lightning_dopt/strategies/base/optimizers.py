@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import zlib
+from collections import defaultdict
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,9 +12,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
+from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.lightning import rank_zero_warn
+
+State = dict[Tensor, Any]
+_WITHOUT_COPIES = ("torch.optim", "lightning_dopt.")
+"""Packages with optimizers that compute no final model from their states."""
 
 
 class OptimizerIndex:
@@ -144,6 +152,42 @@ class CopiesOfWeights:
                     if isinstance(state.get(key), Tensor):
                         copy = _local(state[key])
                         copy.add_((_local(p) - before[p]).to(copy))
+
+    def unite(self, engine: Engine) -> Comm[dict[Optimizer, State]]:
+        """Give the optimizers the means of their copies over all replicas, at the end of training.
+
+        ``eval()`` of a schedule-free optimizer computes the final model from them.
+
+        Returns:
+            The states that the changed optimizers had before, which a resumed run needs.
+        """
+        own = {}
+        device = engine.flat.lanes[0].live.device
+        for optimizer in self.optimizers:
+            if engine.world.size == 1 or type(optimizer).__module__.startswith(_WITHOUT_COPIES):
+                continue
+            parameters = [p for group in optimizer.param_groups for p in group["params"]]
+            found = self._found(optimizer)
+            places = [(k, key) for k, p in enumerate(parameters) for key in found if key in optimizer.state.get(p, ())]
+            digest = zlib.crc32(repr(places).encode())
+            high, low = yield engine.world.all_reduce_max(torch.tensor([digest, -digest], device=device), "consensus")
+            if high != -low:
+                rank_zero_warn(
+                    f"{type(optimizer).__name__}: ranks hold copies of different weights in its state, so these are not "
+                    "averaged; if its eval() changes the weights, call that in on_train_end"
+                )
+            if high != -low or not places:
+                continue
+            own[optimizer] = optimizer.state
+            optimizer.state = defaultdict(dict, {p: dict(state) for p, state in optimizer.state.items()})
+            means: dict[Hashable, Tensor] = {}
+            for k, key in places:
+                state = optimizer.state[parameters[k]]
+                state[key] = state[key].clone()
+                means[k, key] = _local(state[key])
+            equal = yield from KnownMeans(engine.world).find(means, device)
+            yield from engine.mean.average([mean for place, mean in means.items() if place not in equal])
+        return own
 
 
 def _local(tensor: Any) -> Tensor:

@@ -5,24 +5,28 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_dopt._checks import check_duration
+from lightning_dopt._patch import patched
 from lightning_dopt.comm import groups, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.lightning import TrainerFn, TrainerStatus
+from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.meter import log_total
+from lightning_dopt.strategies.base.optimizers import State
 from lightning_dopt.strategies.base.options import KnownOptions, check_backend
 from lightning_dopt.strategies.processes import failure
 from lightning_dopt.strategies.processes.devices import OnDevice
@@ -62,6 +66,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         name = type(self).__name__
         self.timeout = check_duration(name, "timeout", timeout)
         check_backend(name, process_group_backend)
+        self._own_states: dict[Optimizer, State] = {}
         self.ledger = Ledger()
         """The bytes that this rank has sent in the present or the last fit."""
         super().__init__(timeout=self.timeout, process_group_backend=process_group_backend, **options)  # type: ignore[call-arg]
@@ -107,6 +112,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
             self._make_groups()
         if self._trainer.state.fn != TrainerFn.FITTING:
             return
+        self._own_states = {}
         outside.begin()
         self._watch = Watch(
             default_store(), self.global_rank, self.world_size, tolerant=self.tolerant, waiting_step=self._waiting_step
@@ -250,6 +256,17 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         if self._watch is not None and not (self._signal is not None and self._signal.agreed):
             self._watch.failed(exception, self._step)
         super().on_exception(exception)
+
+    def _unite_optimizers(self) -> None:
+        """Average the weights that optimizers keep, before the mean of all replicas is left in the module. Collective."""
+        if self.driver is not None and self.world_size > 1:
+            self._own_states = self.driver.engine.run(self.driver.copies.unite(self.driver.engine))
+
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Return the state of an optimizer for a checkpoint: this replica's own, also after training."""
+        inner = _private.unwrap_optimizer(optimizer)
+        with patched(inner, state=self._own_states[inner]) if inner in self._own_states else nullcontext():
+            return super().optimizer_state(optimizer)
 
     def on_train_end(self) -> None:
         """Log the bytes of the whole run."""

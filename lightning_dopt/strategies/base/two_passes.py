@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
-import torch
-
+from lightning_dopt._buffers import kept_buffers
 from lightning_dopt._patch import patched
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import LightningModule, Trainer
@@ -37,20 +36,8 @@ def check_two_passes(engine: Engine, module: LightningModule, trainer: Trainer) 
 def second_pass(engine: Engine, closure: Callable[[], Any], module: LightningModule, group: int) -> None:
     """Replace the gradients by those at the perturbed point, with the buffers and logged values of the first pass."""
     engine.run(engine.perturb(group))
-    with _unnoticed(module):
+    with kept_buffers(module), muted(module):
         closure()
-
-
-@contextmanager
-def _unnoticed(module: LightningModule) -> Iterator[None]:
-    kept = [(buffer, buffer.detach().clone()) for buffer in module.buffers()]
-    try:
-        with muted(module):
-            yield
-    finally:
-        with torch.no_grad():
-            for buffer, before in kept:
-                buffer.copy_(before)
 
 
 def muted(module: LightningModule) -> AbstractContextManager[None]:

@@ -77,6 +77,7 @@ class ReplicaEvaluation(Agreement):
         for parameter in self.driver.engine.parameters.values():  # frees memory for the mean
             parameter.grad = None
         if self.evaluate != "local":
+            self._unite_optimizers()
             self.consensus.leave()
         else:
             with self.consensus.model():

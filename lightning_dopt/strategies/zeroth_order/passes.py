@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -10,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from lightning_dopt._buffers import kept_buffers
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.two_passes import muted
 from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
@@ -32,39 +34,40 @@ class Passes:
         """The output of the first pass."""
         self.random = rng_state()
         """The random state before every pass."""
-        self._count = 0
+        self.count = 0
+        self.undefined = 0
+        """The number of passes with the loss NaN."""
 
     def loss(self) -> float:
-        """The loss at the present weights.
+        """The loss at the present weights; 0 in place of NaN.
 
         Raises:
             ValueError: the training step returns no loss.
         """
-        if self._count:
+        if self.count:
             set_rng_state(self.random)
-        with torch.no_grad(), _frozen(self.module), muted(self.module) if self._count else nullcontext():
+        with torch.no_grad(), _frozen(self.module), muted(self.module) if self.count else nullcontext():
             output = self.step()
-        if not self._count:
+        if not self.count:
             self.first = output
-        self._count += 1
+        self.count += 1
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is None:
             raise ValueError(f"{type(self.module).__name__}.training_step: must return a loss for every batch")
-        return float(loss)
+        value = float(loss)
+        self.undefined += math.isnan(value)
+        return 0.0 if math.isnan(value) else value
 
 
 @contextmanager
 def _frozen(module: nn.Module) -> Iterator[None]:
     """Within the block, BatchNorm uses its running statistics; after it, all buffers are as before."""
-    kept = [(buffer, buffer.detach().clone()) for buffer in module.buffers()]
     norms = [m for m in module.modules() if isinstance(m, _BatchNorm) and m.training]
     for norm in norms:
         norm.training = False
     try:
-        yield
+        with kept_buffers(module):
+            yield
     finally:
         for norm in norms:
             norm.training = True
-        with torch.no_grad():
-            for buffer, before in kept:
-                buffer.copy_(before)

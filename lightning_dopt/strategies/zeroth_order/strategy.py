@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import warnings
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Literal
@@ -19,6 +21,8 @@ from lightning_dopt.lightning import (
     LightningModule,
     Precision,
     TrainerFn,
+    is_overridden,
+    rank_zero_warn,
 )
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
@@ -32,6 +36,9 @@ from lightning_dopt.strategies.zeroth_order.passes import Passes
 from lightning_dopt.what import matches
 from lightning_dopt.zeroth_order import UpdateLog, ZerothOrder
 from lightning_dopt.zeroth_order.updates import KEY
+
+WITHOUT_LOSS = 10
+"""Batches in a row with the loss NaN at which a rank takes the weights for the cause, and not missing labels."""
 
 
 class ZerothOrderStrategy(HasUpdates):
@@ -48,6 +55,7 @@ class ZerothOrderStrategy(HasUpdates):
 
     Learning rate, weight decay and schedule are those of the module's optimizer, ``torch.optim.SGD`` without momentum.
     ``training_step`` is called twice for each direction, without autograd. All ranks start and stay with equal weights.
+    A batch with the loss NaN in all passes, such as one without labels, has the slope 0; ten in a row end the run.
 
     Args:
         match: Pattern on the names of the parameters to train, such as ``"*lora_*"``.
@@ -126,6 +134,7 @@ class ZerothOrderStrategy(HasUpdates):
         self._checkpoints = ZerothOrderCheckpoints(self)
         self._trained: list[int] = []
         self._called = False
+        self._without_loss = 0
 
     # ------------------------------------------------------------------ start
 
@@ -183,7 +192,7 @@ class ZerothOrderStrategy(HasUpdates):
             self.seed,
             self.parallel_passes,
         )
-        self._trained, self._called = [], False
+        self._trained, self._called, self._without_loss = [], False, 0
         self._signal = StopSignal(trainer, lambda: self._called, self._exchange, late=False)
 
     def _options(self) -> str:
@@ -237,6 +246,12 @@ class ZerothOrderStrategy(HasUpdates):
                 f"{type(self).__name__}(match={self.match!r}): fits none of the optimizer's {len(held)} parameters, such as "
                 f"{next((names.get(id(p), '') for p, _ in held), '')!r}"
             )
+        for name, parameter, _ in chosen:
+            if _private.has_gradient_hooks(parameter):
+                raise ValueError(
+                    f"{type(self).__name__}: has no gradients, so the hook on that of {name!r} would have no effect; "
+                    "remove it, and choose the trained parameters with match="
+                )
         self.steps.train({name: p for name, p, _ in chosen}, [k for _, _, k in chosen])
 
     # ------------------------------------------------------------------ the step
@@ -250,6 +265,11 @@ class ZerothOrderStrategy(HasUpdates):
         passes = Passes(module, lambda: step(*args, **kwargs))
         inputs = pairs.inputs(args, passes.random, self.root_device) if self.parallel_passes else 0
         self.steps.measure(passes.loss, 1.0 / self._trainer.accumulate_grad_batches, inputs)
+        self._without_loss = self._without_loss + 1 if passes.undefined == passes.count else 0
+        if passes.undefined and not 0 < self._without_loss < WITHOUT_LOSS:
+            self.steps.losses.fill_(math.nan)  # the step raises on all ranks
+        elif passes.undefined:
+            warnings.warn("the loss of a batch is NaN, as when it has no labels; its slope counts as 0", stacklevel=1)
         return passes.first
 
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
@@ -320,6 +340,8 @@ def _check_training(
         raise ValueError(
             f"Trainer(precision='16-mixed'): {owner} has no gradients to scale; use 'bf16-mixed' or '16-true'"
         )
+    if is_overridden("on_after_backward", module):
+        rank_zero_warn(f"{owner}: has no backward pass, so {type(module).__name__}.on_after_backward is never called")
     inner = [_private.unwrap_optimizer(optimizer) for optimizer in optimizers]
     for optimizer in inner:
         plain_sgd = isinstance(optimizer, SGD) and not any(

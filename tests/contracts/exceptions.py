@@ -1,0 +1,46 @@
+"""The cells of the contract that are not "as with DDP": refusals, and differences that are the method itself."""
+
+from __future__ import annotations
+
+_OWN_STEPS = "two_optimizers step_at_epoch_end"
+_OTHER_OPTIMIZERS = "adam_and_schedule master_weights schedule_free"
+
+REFUSED = {
+    "zeroth order": {
+        "without momentum": _OTHER_OPTIMIZERS,
+        "automatic optimization": _OWN_STEPS,
+        "has no gradients": "clipping masked_rows",
+    },
+    "asynchronous": {"other parameters are trainable": "finetuning"},
+    "bilevel": {
+        "needs a BilevelModule": f"{_OWN_STEPS} still_group own_optimizer_step logs logger_rows adam_and_schedule plateau "
+        "metric_objects several_loaders",
+        "belongs to two optimizers": "finetuning",
+    },
+}
+"""By family or name of the strategy, words of the error and the rows that get it."""
+
+_NO_BACKWARD = "there is no backward pass, so its hooks are not called; a warning says so"
+_OWN_DERIVATIVES = "the strategy computes the derivatives, so the hooks of the backward pass are not called"
+_AUTOMATIC = "stochastic_weight_averaging accumulation_scheduler accumulated clipping"
+_NO_COMMON_STEP = (
+    "ranks have no common step, so each writes at another moment and their averages mix old and new weights"
+)
+
+DIFFERENT = {
+    ("gradients_in_hooks", "zeroth order"): _NO_BACKWARD,
+    ("order_of_hooks", "zeroth order"): _NO_BACKWARD,
+    ("gradients_in_hooks", "bilevel"): _OWN_DERIVATIVES,
+    ("order_of_hooks", "bilevel"): _OWN_DERIVATIVES,
+    ("tied_and_unused", "bilevel"): "a missing derivative counts as zero, so weight decay changes unused parameters",
+    **dict.fromkeys(((row, "bilevel") for row in _AUTOMATIC.split()), "Lightning refuses it with manual optimization"),
+    ("weights_between_batches", "asynchronous"): _NO_COMMON_STEP,
+    ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
+}
+"""Rows that have no meaning for a family, with the reason."""
+
+
+def refusal(row, subject):
+    """Words of the error with which a strategy refuses a row; ``None`` if it works."""
+    refused = REFUSED.get(subject.family, {}) | REFUSED.get(subject.name, {})
+    return next((words for words, rows in refused.items() if row in rows.split()), None)

@@ -1,0 +1,163 @@
+"""Every registered strategy, with what it needs to train the modules of the contract."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+
+import torch
+from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
+
+import lightning_dopt as dopt
+from tests.support.trainer_tools import Regressor, adam, sgd
+
+EXACT = "exact mean"
+
+
+def unchanged(module):
+    pass
+
+
+@dataclass(frozen=True)
+class Subject:
+    """A strategy under the contract.
+
+    Attributes:
+        name: Its registered name.
+        family: Strategies of a family refuse the same things.
+        options: Besides those that the name sets.
+        ranks: Their number.
+        replicas: How many of them read different batches; ``None``: all.
+        exact: Whether it takes the steps of DDP.
+        repeatable: Whether a run gives the same bits every time.
+        adapt: Changes a module into one of the kind that the strategy is for.
+        optimizer: For rows that want one with a state, if the strategy takes that.
+        needs: A package that it needs.
+        around: Makes a context for each Trainer, which yields further options.
+    """
+
+    name: str
+    family: str = "replicas"
+    options: dict = field(default_factory=dict)
+    ranks: int = 2
+    replicas: int | None = None
+    exact: bool = False
+    repeatable: bool = True
+    adapt: object = unchanged
+    optimizer: object = adam
+    needs: str | None = None
+    around: object = lambda folder: nullcontext({})
+
+    def make(self, **options):
+        if self.name == "ddp":
+            ddp = OneReplica if self.replicas == 1 else DDPStrategy
+            return ddp(process_group_backend="gloo", find_unused_parameters=True, **options)
+        entry = StrategyRegistry[self.name]
+        return entry["strategy"](**entry["init_params"] | self.options | options)
+
+    @property
+    def peer(self):
+        """DDP on as many ranks, with the same batches."""
+        return Subject("ddp", "ddp", ranks=self.ranks, replicas=self.replicas, exact=True)
+
+
+class OneReplica(DDPStrategy):
+    """DDP with the same batches on all ranks, as in a pipeline."""
+
+    @property
+    def distributed_sampler_kwargs(self):
+        return {"num_replicas": 1, "rank": 0}
+
+
+class TwoLevels(dopt.BilevelModule):
+    """A module's loss at both levels; the last parameter is the upper one."""
+
+    def lower_loss(self, batch):
+        return self.loss(batch)
+
+    def upper_loss(self, batch):
+        return self.loss(batch)
+
+    def upper_parameters(self):
+        return [p for p in self.parameters() if p.requires_grad][-1:]
+
+    def level_batches(self, batch):
+        return batch, batch
+
+    def configure_optimizers(self):
+        return [self.make(list(self.lower_parameters())), self.make(list(self.upper_parameters()))]
+
+
+def with_two_levels(module):
+    """Modules with steps or optimizers of their own stay as they are, and are refused."""
+    own = ("training_step", "configure_optimizers", "optimizer_step")
+    if all(getattr(type(module), name) is getattr(Regressor, name) for name in own) and module.decay is None:
+        module.__class__ = type(type(module).__name__, (TwoLevels, type(module)), {})
+
+
+def with_sgd(**settings):
+    """Set options of a module's ``torch.optim.SGD``, unless it stands still."""
+
+    def adapt(module):
+        make = getattr(module, "make", None)
+
+        def adapted(parameters):
+            optimizer = make(parameters)
+            for group in optimizer.param_groups:
+                if type(optimizer) is torch.optim.SGD and group["lr"]:
+                    group.update(settings)
+            return optimizer
+
+        if make is not None:
+            module.make = adapted
+
+    return adapt
+
+
+@contextmanager
+def lighthouse(folder):
+    os.environ.update(DOPT_HOST="localhost", RUST_LOG="error")
+    from lightning_dopt.elastic.workers import Lighthouse
+
+    with Lighthouse("127.0.0.1:0", 1, 60.0, 5.0, "localhost") as running:
+        yield {"lighthouse": running.address}
+
+
+_ROUNDS = {"sync_every": 3}
+_STEPS = "own steps"
+_ASYNC = {"family": "asynchronous", "repeatable": False}
+
+SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()}, exact=True)} | {
+    subject.name: subject
+    for subject in (
+        Subject("diloco", options=_ROUNDS),
+        Subject("local_sgd", options=_ROUNDS),
+        Subject("slow_link", options=_ROUNDS),
+        Subject("gossip"),
+        Subject("compressed_ddp"),
+        Subject("lo_fi"),
+        Subject("planned", "planned", {"link": dopt.Link(100.0, 10.0)}, repeatable=False),
+        Subject("demo", _STEPS, {"k": 4, "chunk": 4}),
+        Subject("efficient_adam", _STEPS),
+        Subject("distributed_lion", _STEPS),
+        Subject("one_bit_adam", _STEPS, {"dense_steps": 2}),
+        Subject("dion", _STEPS, {"rank": 2}),
+        Subject("async_gossip", **_ASYNC),
+        Subject("a2cid2", **_ASYNC),
+        Subject("async_local", options={"local_steps": 2}, **_ASYNC),
+        Subject("dadao", "dadao", repeatable=False, optimizer=sgd, adapt=with_sgd(weight_decay=0.01)),
+        Subject("dsoba", "bilevel", adapt=with_two_levels),
+        Subject("sparkle", "bilevel", adapt=with_two_levels),
+        # Workers are runs of their own, and rows wait for each other's files; tests/elastic has several workers.
+        Subject(
+            "elastic_diloco", "elastic", _ROUNDS | {"workers": 1, "worker": 0}, 1, needs="torchft", around=lighthouse
+        ),
+        Subject("zeroth_order", "zeroth order", optimizer=sgd, adapt=with_sgd(lr=0.01)),
+        Subject("pipeline", "pipeline", {"network": "net", "num_microbatches": 2}, replicas=1, exact=True),
+        Subject("sharded", "sharded", exact=True),
+        Subject("qsdp", "sharded"),
+        Subject("zeropp", "sharded"),
+        Subject("flexdemo", "flexdemo", {"node_size": 2}, ranks=4),
+    )
+}

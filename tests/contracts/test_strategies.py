@@ -1,0 +1,107 @@
+"""Every row of the table with every registered strategy: as with DDP in the same processes, or refused in one line."""
+
+from __future__ import annotations
+
+import os
+import traceback
+import warnings
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.pytorch.strategies import StrategyRegistry
+
+import lightning_dopt as dopt
+from tests.contracts import promises
+from tests.contracts.exceptions import DIFFERENT, refusal
+from tests.contracts.page import PAGE, ROWS, page
+from tests.contracts.subjects import EXACT, SUBJECTS
+from tests.contracts.table import Run, flat
+from tests.support.full import FULL
+from tests.support.trainer_tools import quiet
+
+PACKAGE = str(Path(dopt.__file__).parent)
+LAYOUTS = ("diloco", "pipeline", "sharded", "zeroth_order")
+"""The strategies that lay a replica out in different ways; every promise is tried with them."""
+
+
+def cells():
+    """Each row with an exact mean and two more strategies in turn; with ``FULL=1`` with all."""
+    others = [name for name in SUBJECTS if name != EXACT]
+    for k, (row, entry) in enumerate(ROWS.items()):
+        turn = {EXACT, others[2 * k % len(others)], others[(2 * k + 1) % len(others)]}
+        for name, subject in SUBJECTS.items():
+            chosen = FULL or name in turn or (entry.chapter == promises.CHAPTER and name in LAYOUTS)
+            if chosen and (row, subject.family) not in DIFFERENT:
+                yield row, name
+
+
+def measured(row, subject, rank, folder):
+    """The module's tensors and what else was seen."""
+    torch.manual_seed(0)
+    with ExitStack() as contexts:
+        run = Run(subject, rank, folder, contexts)
+        return flat(ROWS[row].work(run)), run.seen
+
+
+_OF_DDP = {}
+"""The results of DDP on this rank, which serve all strategies."""
+
+
+def work(world, row, name, folder):
+    """One rank's result of a cell, or the refusal; and that of DDP."""
+    os.environ["LOCAL_RANK"] = str(world.rank)
+    quiet()
+    warnings.simplefilter("ignore")
+    subject = SUBJECTS[name]
+    peer = _OF_DDP.setdefault((row, subject.replicas), {})
+    if ROWS[row].ddp and not peer:
+        peer["weights"], peer["seen"] = measured(row, subject.peer, world.rank, folder / "ddp")
+    try:
+        return measured(row, subject, world.rank, folder / "ours"), peer
+    except ValueError as error:
+        if not traceback.extract_tb(error.__traceback__)[-1].filename.startswith(PACKAGE):
+            raise
+        return str(error), peer
+
+
+def without_floats(seen):
+    return {key: value for key, value in seen.items() if not isinstance(value, float)}
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize(("row", "name"), list(cells()))
+def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
+    subject = SUBJECTS[name]
+    if subject.needs is not None:
+        pytest.importorskip(subject.needs)
+    answers = ranks(work, subject.ranks, row, name, tmp_path, timeout=100.0)
+    results, peer = [result for result, _ in answers], answers[0][1]
+    refused = refusal(row, subject)
+    if refused is not None:
+        for said in results:
+            assert isinstance(said, str), "it works: take it off the list of refusals"
+            assert refused in said
+            assert "\n" not in said
+        return
+    assert not isinstance(results[0], str), f"refused: {results[0]}"
+    weights, seen = results[0]
+    assert weights.isfinite().all()
+    for theirs, also in results[1:]:
+        assert torch.equal(weights, theirs), "ranks end with different models"
+        assert without_floats(seen) == without_floats(also)
+        assert all(value == pytest.approx(also[key]) for key, value in seen.items() if isinstance(value, float))
+    if peer:
+        assert without_floats(seen) == without_floats(peer["seen"])
+        if subject.exact and ROWS[row].equal:
+            torch.testing.assert_close(weights, peer["weights"], rtol=0, atol=2e-6)
+
+
+def test_every_registered_strategy_is_under_the_contract():
+    ours = {name for name, entry in StrategyRegistry.items() if entry["strategy"].__module__.startswith(dopt.__name__)}
+    assert {name.removesuffix("_notebook") for name in ours} <= {subject.name for subject in SUBJECTS.values()}
+
+
+def test_the_page_is_made_from_the_table():
+    assert PAGE.read_text() == page(), "run: python -m tests.contracts.page"
