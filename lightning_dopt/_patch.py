@@ -1,10 +1,12 @@
-"""Replace an attribute of an object for a while."""
+"""Changes that are undone: replaced attributes of an object, and buffers that a forward pass has written."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from torch import Tensor, nn
 
 
 def patch(owner: Any, **values: Any) -> Callable[[], None]:
@@ -33,3 +35,36 @@ def patched(owner: Any, **values: Any) -> Iterator[None]:
         yield
     finally:
         undo()
+
+
+@contextmanager
+def kept_values(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """After the block, tensors have the values that they had before it."""
+    # Through `data`: BatchNorm's graph saves its statistics, but does not need their values.
+    views = [_unexpanded(tensor.data) for tensor in tensors]
+    kept = [view.clone() for view in views]
+    try:
+        yield
+    finally:
+        for view, before in zip(views, kept, strict=True):
+            view.copy_(before)
+
+
+@contextmanager
+def kept_buffers(module: nn.Module) -> Iterator[None]:
+    """After the block, a module has the buffers that it had before it, whether they were written or reassigned."""
+    held = [(part, name, buffer) for part in module.modules() for name, buffer in part.named_buffers(recurse=False)]
+    try:
+        with kept_values(module.buffers()):
+            yield
+    finally:
+        for part, name, buffer in held:
+            if getattr(part, name) is not buffer:
+                setattr(part, name, buffer)
+
+
+def _unexpanded(tensor: Tensor) -> Tensor:
+    """Each element once: a tensor that ``expand`` has made cannot be written."""
+    if tensor.is_sparse or all(tensor.stride()):
+        return tensor
+    return tensor[tuple(slice(None) if stride else slice(1) for stride in tensor.stride())]

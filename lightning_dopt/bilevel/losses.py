@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from lightning_dopt._buffers import kept_values
+from lightning_dopt._patch import kept_values
 from lightning_dopt._random import random_state, set_random_state
 from lightning_dopt.compress._precision import StepPrecision
 

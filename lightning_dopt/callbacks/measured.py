@@ -11,8 +11,7 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import Metric
 
-from lightning_dopt._buffers import kept_buffers
-from lightning_dopt._patch import patched
+from lightning_dopt._patch import kept_buffers, patched
 from lightning_dopt.lightning import LightningModule, Trainer
 
 

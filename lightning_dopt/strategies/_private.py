@@ -126,15 +126,6 @@ def is_compiled(module: Any) -> bool:
     return getattr(module, "_compiler_ctx", None) is not None
 
 
-def compile_copy(copy: Any, compiled: Any) -> None:
-    """Compile a copy of a compiled module, which still calls the methods of the module that it was copied from."""
-    context = compiled._compiler_ctx
-    copy._compiler_ctx = None
-    for name in ("forward", "training_step", "validation_step", "test_step", "predict_step"):
-        del vars(copy)[name]
-        setattr(copy, name, context["dynamo_ctx"](getattr(copy, name)))
-
-
 def uncompile_copy(copy: Any) -> None:
     """Let a copy of a compiled module run as it was written."""
     copy._compiler_ctx = None

@@ -109,6 +109,7 @@ class CopiesOfWeights:
 
     Such an optimizer computes the next weights from its copies. A sync must change them like the weights, or the next step
     undoes the sync. They are found by their values: a state with a distance of at most a tenth of the weights' norm is a copy.
+    So is ``z`` of a schedule-free optimizer, at any distance.
 
     Args:
         optimizers: The optimizers of the module.
@@ -133,7 +134,9 @@ class CopiesOfWeights:
                         far[key] = far.get(key, 0.0) + float(apart.abs().square().sum())
             if not size:
                 return []  # not known before the first step
-            self._keys[id(optimizer)] = [key for key, apart in far.items() if apart < self.NEAR**2 * size]
+            named = {"z"} if hasattr(optimizer, "eval") else set()
+            near = self.NEAR**2 * size
+            self._keys[id(optimizer)] = [key for key, apart in far.items() if apart < near or key in named]
         return self._keys[id(optimizer)]
 
     @contextmanager

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from lightning_dopt._buffers import kept_buffers
-from lightning_dopt._patch import patched
+from lightning_dopt._patch import kept_buffers, patched
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import LightningModule, Trainer
 
