@@ -129,6 +129,21 @@ def _engine_1(state: State) -> State:
     return _texts_as_data(("plan",), state) | {"resolved": None}
 
 
+def _privacy_1(state: State) -> State:
+    """Poisson draws followed from a public seed, so they count as no sampling. The seed of the noise is not used again."""
+    own = state.pop("secret", None)
+    if own is not None:
+        state["secret"] = {"estimator": own["estimator"], "epoch": {"layout": None, "index": 0, "noise": 0.0}}
+    return state | {
+        "history": [[noise, 1.0, count] for noise, _, count in state["history"]],
+        "known_noise": own is not None and own["seed"] < 2**64,  # a secret one had 128 bits
+        "batches": 0,
+        "run": "",
+        "folders": [],
+        "rest": None,
+    }
+
+
 _STEPS: list[dict[str, Callable[[State], State]]] = [
     {"engine": _engine_0, "pace": _pace_0, "hub": lambda state: state | {"defaults": 0}},
     {
@@ -136,6 +151,7 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
         "hub": partial(_texts_as_data, ("rule", "local_steps")),
         "local learning": partial(_texts_as_data, ("rule",)),
         "pace": partial(_texts_as_data, ("pace",)),
+        "privacy": _privacy_1,
         "push": partial(_texts_as_data, ("codec",)),
     },
     {},

@@ -4,7 +4,6 @@ from lightning_dopt.callbacks.adaptive_batch import AdaptiveBatch
 from lightning_dopt.callbacks.client_errors import ClientErrors
 from lightning_dopt.callbacks.comm_health import CommHealth
 from lightning_dopt.callbacks.comm_report import CommReport
-from lightning_dopt.callbacks.diff2 import Diff2
 from lightning_dopt.callbacks.differential_privacy import DifferentialPrivacy
 from lightning_dopt.callbacks.gradient_report import GradientReport
 from lightning_dopt.callbacks.leakage_audit import LeakageAudit
@@ -12,6 +11,7 @@ from lightning_dopt.callbacks.local_learning import LocalLearning
 from lightning_dopt.callbacks.low_rank import LowRank
 from lightning_dopt.callbacks.mergeability import Mergeability
 from lightning_dopt.callbacks.restart_points import RestartPoints
+from lightning_dopt.privacy.diff2 import Diff2
 
 __all__ = [
     "AdaptiveBatch",

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -24,7 +26,8 @@ class PoissonSampler(PartitionSampler):
     Args:
         indices: this rank's samples, shape (n,), which no other rank uses.
         batch_size: samples in a batch, as in the loader, fewer than ``n``.
-        seed: seed of the draws; who knows it knows which samples were used, and is told more about them than the accountant says.
+        seed: ``None`` draws from a new secret of this process in every pass. A seed repeats the draws; who knows it knows which
+            samples were used, so ``DifferentialPrivacy`` counts each step as one on all samples.
         length: samples per epoch, rounded up to whole batches; ``None`` is the size of the part.
 
     Raises:
@@ -35,9 +38,14 @@ class PoissonSampler(PartitionSampler):
     """
 
     def __init__(
-        self, indices: Tensor | Sequence[int], batch_size: int, seed: int = 0, length: int | None = None
+        self, indices: Tensor | Sequence[int], batch_size: int, seed: int | None = None, length: int | None = None
     ) -> None:
-        super().__init__(indices, seed, length=length)
+        super().__init__(indices, 0 if seed is None else seed, length=length)
+        self.seeded = seed is not None
+        """Whether the draws follow from a seed that was given."""
+        self.repeat_with: int | None = None
+        """Takes the place of the secret in a run that ``DifferentialPrivacy(seed=...)`` makes repeatable."""
+        self._secret = secrets.randbits(128)
         size = len(self.indices)
         self.batch_size = check_int("PoissonSampler", "batch_size", batch_size, 1)
         if batch_size >= size:
@@ -46,17 +54,34 @@ class PoissonSampler(PartitionSampler):
         self.rate = _rate(size, batch_size)
         """Probability with which a sample is in a batch."""
 
+    @property
+    def secret(self) -> bool:
+        """Whether no other process can repeat the draws."""
+        return not self.seeded and self.repeat_with is None
+
     def __iter__(self) -> Iterator[int]:
+        # New in each pass: ranks that were forked, a second fit and a repeated epoch must not draw the same batches.
+        self._secret = secrets.randbits(128)
+        generator = np.random.Generator(np.random.Philox(secrets.randbits(128)))  # torch's keeps 32 bits of a seed
         for batch in range(self.length // self.batch_size):
-            yield from self.indices[self._draw(batch)[1]].tolist()
+            if self.secret:
+                # The first k of a random order, with a binomial k, are distributed as independent draws.
+                places = torch.from_numpy(generator.choice(len(self.indices), self.batch_size, replace=False))
+            else:
+                places = self._draw(batch)[1]
+            yield from self.indices[places].tolist()
 
     def drawn(self, batch: int) -> int:
-        """Number of drawn samples in a batch of this epoch."""
-        return int((self._draw(batch)[0] < self.rate).sum())
+        """Number of drawn samples in a batch of this pass."""
+        if not self.secret:
+            return int((self._draw(batch)[0] < self.rate).sum())
+        generator = np.random.Generator(np.random.Philox([self._secret, batch]))
+        return min(self.batch_size, int(generator.binomial(len(self.indices), self.rate)))
 
     def _draw(self, batch: int) -> tuple[Tensor, Tensor]:
-        """The smallest of one uniform number for each sample, and their positions. Those below the rate are drawn."""
-        generator = torch.Generator().manual_seed(key(self.seed, self.epoch, batch))
+        """The smallest of one seeded uniform number for each sample, and their positions. Those below the rate are drawn."""
+        seed = self.seed if self.repeat_with is None or self.seeded else self.repeat_with
+        generator = torch.Generator().manual_seed(key(seed, self.epoch, batch))
         numbers = torch.rand(len(self.indices), generator=generator, dtype=torch.float64)
         smallest = numbers.topk(self.batch_size, largest=False)
         return smallest.values, smallest.indices

@@ -66,6 +66,8 @@ class PartitionSampler(DistributedSampler[int]):
         # One replica: the data set of this sampler is the part, which no other rank uses.
         super().__init__(range(len(self.indices)), num_replicas=1, rank=0, shuffle=shuffle, seed=seed)  # type: ignore[arg-type]
         self.num_samples = self.total_size = self.length
+        self.order = self.indices[:0]
+        """The samples of the epoch that was begun last, in their order."""
 
     def __len__(self) -> int:
         return self.length
@@ -75,7 +77,8 @@ class PartitionSampler(DistributedSampler[int]):
         first, last = start // size, (start + self.length - 1) // size
         passes = torch.cat([self._pass(k) for k in range(first, last + 1)])
         offset = start - first * size
-        return iter(passes[offset : offset + self.length].tolist())
+        self.order = passes[offset : offset + self.length]
+        return iter(self.order.tolist())
 
     def _pass(self, k: int) -> Tensor:
         if not self.shuffle:

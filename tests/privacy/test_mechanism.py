@@ -16,9 +16,10 @@ from torchmetrics import MeanSquaredError
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.callbacks import Diff2, DifferentialPrivacy
-from lightning_dopt.callbacks.per_sample import PerSample
-from lightning_dopt.callbacks.privacy_budget import Budget
 from lightning_dopt.data import PoissonSampler
+from lightning_dopt.privacy.budget import Budget
+from lightning_dopt.privacy.per_sample import PerSample
+from lightning_dopt.privacy.sampling import Sampling
 from tests.support.trainer_tools import Regressor, Trace, adam, on_ranks, quiet, regression, trainer
 
 quiet()
@@ -78,14 +79,13 @@ def test_autocast() -> None:
 
 
 def test_a_sample_that_two_ranks_have_counts_once() -> None:
-    for rank, repeated in ((0, [0, 0, 0, 0]), (1, [0, 0, 0, 1])):
-        private = DifferentialPrivacy()
-        private._sampler, private._batch_size = DistributedSampler(range(31), 2, rank), 4  # type: ignore[arg-type]
-        assert [private._repeated(batch, 4) for batch in range(4)] == repeated
+    for rank, used in ((0, [4, 4, 4, 4]), (1, [4, 4, 4, 3])):
+        sampling = Sampling([DataLoader(range(31), 4, sampler=DistributedSampler(range(31), 2, rank))])
+        assert [sampling.used(batch, 4)[0] for batch in range(4)] == [list(range(k)) for k in used]
 
 
 def clipped(module: Any, batch: Any, bound: float, at_once: int = 3, since: Any = None) -> Tensor:
-    total = PerSample(module, bound, at_once, torch.enable_grad).sum(batch, 0, len(batch[0]), 1.0, since, bound)
+    total = PerSample(module, bound, at_once, torch.enable_grad).sum(batch, 0, range(len(batch[0])), 1.0, since, bound)
     return torch.cat([g.reshape(-1) for g in total.values()])
 
 
@@ -188,8 +188,9 @@ def test_without_sampling_the_budget_is_that_of_one_gaussian(noise: float, steps
     assert delta(epsilon) <= 1e-5 < delta(0.85 * epsilon)
 
 
-def test_poisson_sampling() -> None:
-    sampler = PoissonSampler(range(100, 500), 64, seed=3, length=400)
+@pytest.mark.parametrize("seed", [3, None])
+def test_poisson_sampling(seed: int | None) -> None:
+    sampler = PoissonSampler(range(100, 500), 64, seed=seed, length=400)
     assert len(sampler) == 448
     times = torch.zeros(400)
     for epoch in range(300):
@@ -199,15 +200,15 @@ def test_poisson_sampling() -> None:
             assert len(set(row.tolist())) == 64
             times[row[: sampler.drawn(batch)]] += 1
     draws = 300 * 7
-    assert float(times.mean()) / draws == pytest.approx(sampler.rate, rel=0.01)
+    assert float(times.mean()) / draws == pytest.approx(sampler.rate, rel=0.01 if seed else 0.03)  # 6 deviations
     expected = math.sqrt(draws * sampler.rate * (1 - sampler.rate))
-    assert float(times.std()) == pytest.approx(expected, rel=0.15)
+    assert float(times.std()) == pytest.approx(expected, rel=0.15 if seed else 0.22)
 
 
 # ---------------------------------------------------------------------- the budget
 
 
-def poisson(samples: int = 64, batch: int = 32, seed: int = 0) -> DataLoader:
+def poisson(samples: int = 64, batch: int = 32, seed: int | None = None) -> DataLoader:
     data = regression(samples).dataset
     return DataLoader(data, batch_size=batch, sampler=PoissonSampler(range(samples), batch, seed))
 
@@ -233,9 +234,9 @@ def test_the_budget_ends_training(sampled: bool) -> None:
 
 
 @pytest.mark.parametrize(("sampled", "estimator"), [(False, None), (True, None), (True, Diff2(0.1, restart_every=4))])
-def test_resume_continues_budget_and_noise(sampled: bool, estimator: Diff2 | None, tmp_path: Path) -> None:
+def test_a_run_with_a_seed_resumes_exactly(sampled: bool, estimator: Diff2 | None, tmp_path: Path) -> None:
     def fit(steps: int, **options: Any) -> tuple[Tensor, DifferentialPrivacy]:
-        private = DifferentialPrivacy(1.0, 1.0, 1e-3, estimator=estimator)
+        private = DifferentialPrivacy(1.0, 1.0, 1e-3, seed=7, estimator=estimator)
         strategy = dopt.ReplicaStrategy(plan=plans.local_sgd(sync_every=2))
         saver = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=5)
         data = poisson() if sampled else regression(shuffle=True)
@@ -246,7 +247,7 @@ def test_resume_continues_budget_and_noise(sampled: bool, estimator: Diff2 | Non
     whole, private = fit(12)
     rest, again = fit(12, ckpt=tmp_path / "step=5.ckpt")
     assert torch.equal(rest, whole[5:])
-    assert again.epsilon == private.epsilon
+    assert again.budget.count == private.budget.count + (7 if sampled else 2)  # these are sent twice
     main = torch.load(tmp_path / "step=5.ckpt", weights_only=True)
     (state,) = (s for name, s in main["callbacks"].items() if "DifferentialPrivacy" in name)
     assert "secret" not in state
@@ -299,7 +300,7 @@ REFUSED = {
     },
     "training_step changes the buffer 'centre'": {"module": Remembers},
     "use at_once=1": {"module": Decides},
-    "'extra.bias' has no gradient": {"module": Unused},
+    "'extra.bias' has no gradient from any single sample": {"module": Unused},
     "WeightedRandomSampler may use a sample twice": {"data": weighted()},
     "must be below one by the number of samples": {"private": {"delta": 0.1}},
     "each batch of a PoissonSampler is a step": {"data": poisson(), "options": {"accumulate_grad_batches": 2}},

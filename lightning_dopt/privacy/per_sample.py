@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -13,6 +13,7 @@ from torch.func import functional_call, grad, vmap
 from torchmetrics import Metric
 
 from lightning_dopt.lightning import LightningModule
+from lightning_dopt.privacy._private import uncompiled_step
 from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 Named = dict[str, Tensor]
@@ -39,38 +40,38 @@ class PerSample:
         at_once: int,
         precision: Callable[[], AbstractContextManager[Any]],
     ) -> None:
-        self.module, self.max_norm, self.at_once, self.precision = module, max_norm, at_once, precision
-        self._step = _Step(module)
+        self.module, self.max_norm, self.at_once = module, max_norm, at_once
+        self._step = _Step(module, precision)
 
     def sum(
         self,
         batch: Any,
         batch_idx: int,
-        count: int,
+        samples: Sequence[int],
         loss_scale: float = 1.0,
         since: Named | None = None,
         max_change: float = 0.0,
     ) -> Named:
-        """The sum of the clipped gradients of the first ``count`` samples, by parameter, in float32 or float64.
+        """The sum of the clipped gradients of some samples, by parameter, in float32 or float64.
 
-        Samples with a gradient that is not finite count as zero.
+        A sample counts as zero if its gradient is not finite, or if ``training_step`` returns ``None`` for it.
 
         Args:
             batch: The batch, of tensors with the samples in their first dimension.
             batch_idx: Its index, for ``training_step``.
-            count: Number of samples to use.
+            samples: Positions of the samples to use.
             loss_scale: Factor on the sum.
             since: Earlier trained parameters. With them, sum the changes of the gradients since then, clipped to ``max_change``.
             max_change: Largest L2 norm of the change of one sample's gradient.
         """
-        trained: Named = {name: p for name, p in self._step.named_parameters() if p.requires_grad}
-        earlier = {f"module.{name}": w.detach().requires_grad_() for name, w in (since or {}).items()}
+        trained = self._trained()
+        earlier = {f"module.{name}": w.detach() for name, w in (since or {}).items()}
         bound = self.max_norm if since is None else max_change
         total = {name: torch.zeros_like(p, dtype=_wide(p.dtype)) for name, p in trained.items()}
         tensors = tensors_of(batch)
         with isolated(self.module):
-            for start in range(0, count, self.at_once):
-                part = [t[start : min(start + self.at_once, count)] for t in tensors]
+            for start in range(0, len(samples), self.at_once):
+                part = [t[list(samples[start : start + self.at_once])] for t in tensors]
                 gradients = self._alone if self.at_once == 1 else self._together
                 if not earlier:
                     rows = gradients(trained, part, batch, batch_idx)
@@ -82,12 +83,40 @@ class PerSample:
                 _add_clipped(total, rows, bound, loss_scale)
         return {name.removeprefix("module."): value for name, value in total.items()}
 
+    def unreached(self, batch: Any, batch_idx: int) -> list[str]:
+        """Names of the trained parameters that no single sample of a batch has a gradient for."""
+        trained, tensors = self._trained(), tensors_of(batch)
+        missing = set(trained)
+        random = rng_state()
+        with isolated(self.module):
+            for sample in range(len(tensors[0])):
+                missing -= self._backward(trained, [t[[sample]] for t in tensors], batch, batch_idx).keys()
+                if not missing:
+                    break
+        set_rng_state(random)
+        return sorted(name.removeprefix("module.") for name in missing)
+
+    def has_finite_loss(self, batch: Any, batch_idx: int) -> bool:
+        """Whether the first sample of a batch has a finite loss, or none."""
+        random = rng_state()
+        with isolated(self.module):
+            loss = self._step(rebuilt(batch, [t[[0]] for t in tensors_of(batch)]), batch_idx)
+        set_rng_state(random)
+        return loss is None or bool(loss.isfinite().all())
+
+    def _trained(self) -> Named:
+        return {name: p.detach() for name, p in self._step.named_parameters() if p.requires_grad}
+
+    def _backward(self, trained: Named, part: list[Tensor], batch: Any, batch_idx: int) -> Named:
+        """The gradients that exist. They go to stand-ins of the parameters, on which no strategy has hooks."""
+        leaves = {name: p.detach().requires_grad_() for name, p in trained.items()}
+        with torch.enable_grad():
+            functional_call(self._step, leaves, (rebuilt(batch, part), batch_idx), {"backward": True})
+        return {name: p.grad.to_dense() for name, p in leaves.items() if p.grad is not None}
+
     def _alone(self, trained: Named, part: list[Tensor], batch: Any, batch_idx: int) -> Named:
-        with torch.enable_grad(), self.precision():
-            loss = functional_call(self._step, trained, (rebuilt(batch, part), batch_idx))
-        found = torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
-        filled = (torch.zeros_like(p) if g is None else g for p, g in zip(trained.values(), found, strict=True))
-        return {name: g.detach().unsqueeze(0) for name, g in zip(trained, filled, strict=True)}
+        found = self._backward(trained, part, batch, batch_idx)
+        return {name: (found[name] if name in found else torch.zeros_like(p))[None] for name, p in trained.items()}
 
     def _together(self, trained: Named, part: list[Tensor], batch: Any, batch_idx: int) -> Named:
         fixed = {name: t.detach() for name, t in self._step.named_parameters() if name not in trained}
@@ -95,12 +124,12 @@ class PerSample:
 
         def loss(parameters: Named, *sample: Tensor) -> Tensor:
             one = rebuilt(batch, [t.unsqueeze(0) for t in sample])
-            with self.precision():
-                return functional_call(self._step, {**fixed, **parameters}, (one, batch_idx))
+            found: Tensor | None = functional_call(self._step, {**fixed, **parameters}, (one, batch_idx))
+            return torch.zeros(()) if found is None else found.reshape(())
 
         rows = vmap(grad(loss), in_dims=(None, *(0 for _ in part)), randomness="different")
         try:
-            return rows({name: p.detach() for name, p in trained.items()}, *part)
+            return rows(trained, *part)
         except RuntimeError as error:
             reason = str(error).splitlines()[0]
             raise ValueError(
@@ -108,46 +137,37 @@ class PerSample:
                 f"use at_once=1, which is slower ({reason})"
             ) from error
 
-    def check(self, batch: Any, batch_idx: int) -> None:
-        """Refuse modules that keep something of the data in their buffers.
-
-        Raises:
-            ValueError: ``training_step`` changes a buffer.
-        """
-        before = {name: (id(b), b._version) for name, b in self.module.named_buffers()}
-        random = rng_state()
-        with isolated(self.module), torch.no_grad(), self.precision():
-            self._step(rebuilt(batch, [t[:1] for t in tensors_of(batch)]), batch_idx)
-            after = {name: (id(b), b._version) for name, b in self.module.named_buffers()}
-        set_rng_state(random)
-        changed = next((name for name in before if after.get(name) != before[name]), None)
-        if changed is not None:
-            raise ValueError(
-                f"DifferentialPrivacy: training_step changes the buffer {changed!r}, which would keep something of the samples "
-                "without noise"
-            )
-
 
 class _Step(nn.Module):
     """``training_step`` as a forward pass that returns the loss."""
 
-    def __init__(self, module: LightningModule) -> None:
+    def __init__(self, module: LightningModule, precision: Callable[[], AbstractContextManager[Any]]) -> None:
         super().__init__()
-        self.module = module
+        self.module, self.precision = module, precision
         self._arguments = 2
-        kinds = [p.kind for p in inspect.signature(module.training_step).parameters.values()]
+        kinds = [p.kind for p in inspect.signature(uncompiled_step(module)).parameters.values()]
         if inspect.Parameter.VAR_POSITIONAL not in kinds:
             self._arguments = min(2, len(kinds))
 
-    def forward(self, batch: Any, batch_idx: int) -> Tensor:
-        step: Any = type(self.module).training_step  # without torch.compile, which torch.func does not enter
-        out = step(self.module, *(batch, batch_idx)[: self._arguments])
-        return out["loss"] if isinstance(out, Mapping) else out
+    def forward(self, batch: Any, batch_idx: int, backward: bool = False) -> Tensor | None:
+        with self.precision():
+            loss = loss_of(uncompiled_step(self.module)(*(batch, batch_idx)[: self._arguments]))
+        # Here, since checkpointing computes again with the parameters that are in the module then. Its reentrant form
+        # gives no gradients to torch.autograd.grad.
+        if backward and loss is not None and loss.requires_grad:
+            torch.autograd.backward(loss)
+        return loss
+
+
+def loss_of(output: Any) -> Tensor | None:
+    """The loss in what a ``training_step`` has returned."""
+    loss: Tensor | None = output.get("loss") if isinstance(output, Mapping) else output
+    return loss
 
 
 def _add_clipped(total: Named, rows: Named, max_norm: float, scale: float) -> None:
     """Add ``scale * sum_i min(1, max_norm / |g_i|) g_i``."""
-    norms = [torch.linalg.vector_norm(g.flatten(1), dim=1, dtype=_wide(g.dtype)) for g in rows.values()]
+    norms = [torch.linalg.vector_norm(g.reshape(len(g), -1), dim=1, dtype=_wide(g.dtype)) for g in rows.values()]
     norm = torch.linalg.vector_norm(torch.stack(norms), dim=0)
     factor = (max_norm / norm).nan_to_num(0.0).clamp(max=1.0)  # 0 / 0 if nothing may change
     factor = torch.where(norm.isfinite(), factor * scale, 0.0)

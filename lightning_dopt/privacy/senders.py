@@ -1,0 +1,192 @@
+"""Who may send in a private run, and which logged values may reach other ranks or steer training."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+import warnings
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import torch.distributed as dist
+from torchmetrics import Metric
+
+from lightning_dopt.lightning import Trainer
+from lightning_dopt.privacy import _private
+from lightning_dopt.privacy.patches import Patches
+
+_LIGHTNING = r"(lightning\.pytorch|pytorch_lightning|lightning\.fabric|lightning_fabric)"
+_ALLOWED = re.compile(
+    rf"({_LIGHTNING}\.(trainer|loops|strategies|plugins|overrides|utilities\.data"
+    r"|callbacks\.(model_checkpoint|early_stopping|timer))"
+    r"|lightning_dopt\.(strategies|engine|comm|privacy|callbacks\.(comm_report|comm_health|restart_points))"
+    r"|(lightning_dopt\.)?recipes\.last_checkpoint)(\.|$)"
+)
+"""Modules that send the private gradients, what is computed from them, and counts, times and names."""
+_CARRIERS = re.compile(
+    rf"(torch|contextlib|lightning_utilities|{_LIGHTNING}\.(core\.module|utilities\.distributed)"
+    r"|lightning_dopt\.(comm\.plain|privacy\.(patches|senders)))(\.|$)"
+)
+"""Modules that send whatever their caller gives them."""
+_LIBRARIES = re.compile(rf"({_LIGHTNING}|lightning_dopt)\.")
+_COLLECTIVES = re.compile(r"_?(all_?(reduce|gather|to_?all)|broadcast|reduce|gather|scatter|i?send|batch_isend)")
+_OF_STRATEGIES = ("reduce", "all_gather", "broadcast", "gather", "reduce_boolean_decision")
+_PUBLIC_VALUES = re.compile(r"(comm|privacy|consensus|health|batch|lowrank)/|(step|global_step|epoch)(_step|_epoch)?$")
+"""Logged values that no sample affects, except through private gradients."""
+
+
+class Senders:
+    """Lets only listed code communicate while a rank holds samples that are protected.
+
+    Logged values and metrics stay on their rank instead. Messages of other code are refused before they are sent, whether
+    they go through the strategy or through ``torch.distributed``.
+
+    Args:
+        trainer: Of the fit.
+        is_public: Tells by its name whether the user vouches for a logged value or a function.
+    """
+
+    def __init__(self, trainer: Trainer, is_public: Callable[[str], bool]) -> None:
+        self.trainer, self.is_public = trainer, is_public
+        self.has_samples = False
+        """Whether a training batch has been loaded."""
+        self.private_validation = False
+        """Whether validation reads samples that are protected."""
+        self._thread = threading.get_ident()
+        self._allowed = False  # within a message that has passed
+        self._trained_metrics: set[int] = set()
+        self._updates: dict[int, int] = {}
+        self._warned: set[str] = set()
+
+    def guard(self, patches: Patches) -> None:
+        """Wrap the ways to other ranks."""
+        strategy = self.trainer.strategy
+        for name in _OF_STRATEGIES:
+            if hasattr(strategy, name):
+                patches.wrap(strategy, name, self._of_strategy)
+        if self.trainer.world_size > 1:
+            patches.wrap(Metric, "sync", self._sync_metric)
+            for name in filter(_COLLECTIVES.match, list(vars(dist.ProcessGroup))):
+                patches.wrap(dist.ProcessGroup, name, self._of_group)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the code that runs now may hold protected samples."""
+        if self.trainer.validating or self.trainer.sanity_checking:
+            return self.private_validation
+        return self.has_samples
+
+    # ------------------------------------------------------------------ messages
+
+    def _of_strategy(self, send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.check_monitors()  # their decisions are sent
+        sender = _sender()
+        if sender is None or self.trainer.world_size == 1:
+            return send(*args, **kwargs)
+        logged = _private.logged_name(sender)
+        if logged is None:
+            self._check(sender)
+        elif not self._is_public_value(logged) and self._stays(f"self.log({logged!r}, sync_dist=True)"):
+            return args[0]
+        before, self._allowed = self._allowed, True
+        try:
+            return send(*args, **kwargs)
+        finally:
+            self._allowed = before
+
+    def _of_group(self, send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        sender = _sender() if threading.get_ident() == self._thread and not self._allowed else None
+        if sender is not None:
+            self._check(sender)
+        return send(*args, **kwargs)
+
+    def _check(self, sender: FrameType) -> None:
+        module = sender.f_globals.get("__name__", "")
+        name = f"{module}.{sender.f_code.co_name}"
+        if self.closed and not _ALLOWED.match(module) and not self.is_public(name):
+            raise ValueError(
+                f"DifferentialPrivacy: {name} sends something to other ranks without noise; if it depends on no sample, "
+                f"pass public=[{name!r}]"
+            )
+
+    def _sync_metric(self, sync: Callable[..., Any], metric: Metric, *args: Any, **kwargs: Any) -> Any:
+        wanted = kwargs.get("should_sync", True)
+        if wanted and self._stays(f"the metric {type(metric).__name__}", id(metric) in self._trained_metrics):
+            return None
+        return sync(metric, *args, **kwargs)
+
+    def _stays(self, what: str, trained: bool = False) -> bool:
+        """Whether a value must stay on this rank. In the sanity check all do: the training loader is not known yet."""
+        if self.trainer.sanity_checking:
+            return True
+        if (self.closed or trained) and what not in self._warned and self.trainer.is_global_zero:
+            self._warned.add(what)
+            warnings.warn(
+                f"DifferentialPrivacy: {what} could reveal samples, so each rank keeps its own value", stacklevel=2
+            )
+        return self.closed or trained
+
+    def note_metrics(self, trained: bool) -> None:
+        """Before and after a training batch: metrics that it updates stay on the rank even if validation computes them.
+
+        Raises:
+            ValueError: checkpoints would hold the state of such a metric.
+        """
+        metrics = {name: m for name, m in self.trainer.lightning_module.named_modules() if isinstance(m, Metric)}
+        before, self._updates = self._updates, {id(m): m.update_count for m in metrics.values()}
+        for name, metric in metrics.items() if trained else ():
+            if metric.update_count > before.get(id(metric), 0) and not self.is_public(name):
+                self._trained_metrics.add(id(metric))
+                if metric.state_dict().keys() & metric.metric_state.keys():
+                    raise ValueError(
+                        f"DifferentialPrivacy: checkpoints would hold the metric {name!r} of training samples without "
+                        "noise; call its persistent(False)"
+                    )
+
+    # ------------------------------------------------------------------ decisions
+
+    def _is_public_value(self, name: str) -> bool:
+        plain = name.removesuffix("_step").removesuffix("_epoch")
+        return bool(_PUBLIC_VALUES.match(name)) or self.is_public(name) or self.is_public(plain)
+
+    def check_monitors(self) -> None:
+        """Refuse callbacks and schedulers that follow a value of protected samples: the model would show their decisions.
+
+        Raises:
+            ValueError: there is one.
+        """
+        trainer: Any = self.trainer
+        followed = [(type(c.scheduler), c.monitor) for c in trainer.lr_scheduler_configs]
+        for callback in (*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks):
+            in_name = re.findall(r"\{([^:}]+)", getattr(callback, "filename", None) or "")
+            followed += [(type(callback), name) for name in (getattr(callback, "monitor", None), *in_name)]
+        for owner, name in followed:
+            if name is None or self._is_public_value(name):
+                continue
+            validated = self.private_validation and name in _private.logged_names(trainer, validation=True)
+            if validated or name in _private.logged_names(trainer, validation=False):
+                raise ValueError(
+                    f"DifferentialPrivacy: {owner.__name__} follows {name!r}, which comes from protected samples without "
+                    f"noise; follow a value of public validation data, or if it depends on no sample pass public=[{name!r}]"
+                )
+
+
+def _sender() -> FrameType | None:
+    """The frame that has decided to send. Code that has taken the place of a collective, as a profiler does, has not."""
+    frame: FrameType | None = sys._getframe()
+    foreign = None
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        carries = _CARRIERS.match(module)
+        if not (carries or _LIBRARIES.match(module)):
+            foreign = foreign or frame
+        elif foreign is not None and not any(map(_COLLECTIVES.match, frame.f_code.co_names)):
+            return foreign
+        elif not carries:
+            return frame
+        else:
+            foreign = None
+        frame = frame.f_back
+    return foreign
