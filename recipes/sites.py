@@ -30,8 +30,13 @@ def gather(trainer: Trainer | None, value: T) -> list[T]:
     return plain.all_gather(value) if trainer is not None and trainer.world_size > 1 else [value]
 
 
-def on_every_rank(trainer: Trainer | None, work: Callable[[], T]) -> T:
+def on_every_rank(trainer: Trainer | None, work: Callable[[], T], *, tell_cause: bool = True) -> T:
     """Return ``work()``, unless it fails on any rank: then none is left waiting. Collective.
+
+    Args:
+        trainer: The attached Trainer.
+        work: Is done on each rank.
+        tell_cause: Whether other ranks get the text of the error, which may quote samples.
 
     Raises:
         InputError: on all ranks, if ``work`` raised a ``ValueError`` or an ``OSError`` on one.
@@ -41,7 +46,10 @@ def on_every_rank(trainer: Trainer | None, work: Callable[[], T]) -> T:
         result = work()
     except (ValueError, OSError) as error:
         cause = error
-    messages = gather(trainer, None if cause is None else " ".join(str(cause).split()))
+    own = None if cause is None else " ".join(str(cause).split())
+    messages = gather(trainer, own if tell_cause or own is None else "its data cannot be used; its own output says why")
+    if own is not None and not tell_cause:
+        raise InputError(own) from cause
     for rank, message in enumerate(messages):
         if message is not None:
             raise InputError(message if len(set(messages)) == 1 else f"rank {rank}: {message}") from cause

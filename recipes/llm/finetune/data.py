@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import math
+import os
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
@@ -15,7 +16,8 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt._checks import check_float, check_int
-from lightning_dopt.data import PartitionSampler
+from lightning_dopt.callbacks import DifferentialPrivacy
+from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.resume.rank_files import RankFiles
 
@@ -38,6 +40,9 @@ class TextData(LightningDataModule):
     Ranks with equal data divide it; a rank with other data reads all of its own. An epoch ends when every rank has read its
     examples, and ranks with fewer repeat theirs meanwhile.
 
+    With :class:`~lightning_dopt.callbacks.DifferentialPrivacy` batches are drawn by Poisson sampling, and ranks tell each other
+    only how many examples they have.
+
     Args:
         path: A file (JSONL, JSON, CSV, TSV, parquet or text) or a folder of them; ``None`` takes the example chats of the package.
         val_path: The same for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
@@ -47,7 +52,9 @@ class TextData(LightningDataModule):
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
         encoding: Of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
-        seed: Of the order of the examples.
+        seed: Of the order of the examples; a private run draws them from a secret.
+        same_data: In a private run, which cannot compare examples: whether ranks with equally many examples in different places
+            hold the same ones. Needed only if there are such ranks.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -65,6 +72,7 @@ class TextData(LightningDataModule):
         batch_size: int = 4,
         encoding: str | None = None,
         seed: int = 0,
+        same_data: bool | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -76,6 +84,9 @@ class TextData(LightningDataModule):
         self.context = None if context is None else check_int(name, "context", context, 2)
         self.batch_size = check_int(name, "batch_size", batch_size, 1)
         self.seed = check_int(name, "seed", seed, 0)
+        self.same_data = same_data
+        self.private = False
+        """Whether the Trainer has the callback ``DifferentialPrivacy``."""
         try:
             self.encoding = None if encoding is None else codecs.lookup(encoding).name
         except LookupError as error:
@@ -112,18 +123,24 @@ class TextData(LightningDataModule):
         """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module
-        self.train, self.val = on_every_rank(self.trainer, lambda: self._read(module))
+        callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
+        privacy = next((callback for callback in callbacks if isinstance(callback, DifferentialPrivacy)), None)
+        self.private = privacy is not None
+        self.train, self.val = on_every_rank(self.trainer, lambda: self._read(module), tell_cause=not self.private)
+        if privacy is not None:
+            self.train.fingerprint = self.val.fingerprint = self._site()
+            privacy.private_validation |= any(gather(self.trainer, not self._val_files))  # held out of private examples
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self.train))
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
+        tokens = "" if self.private else f" with {int(self.train.targets.sum()):,} tokens"
         own = {
             "replica": self._shares.replica,
             "fingerprint": self.train.fingerprint,
-            "tokens": self.train.targets[self._shares.own].double().mean().item(),
-            "chats": self.train.examples.chats + self.val.examples.chats,
+            "tokens": 1.0 if self.private else self.train.targets[self._shares.own].double().mean().item(),
+            "chats": self.train.examples.chats + self.val.examples.chats > 0,
             "batch_size": self.batch_size,
-            "line": f"{self.path}: {len(self.train):,} examples with {int(self.train.targets.sum()):,} tokens to train on, "
-            f"{len(self.val):,} for validation",
+            "line": f"{self.path}: {len(self.train):,} examples{tokens} to train on, {len(self.val):,} for validation",
         }
         ranks = gather(self.trainer, own)
         if len({rank["batch_size"] for rank in ranks}) > 1:
@@ -135,6 +152,24 @@ class TextData(LightningDataModule):
         for fingerprint, line in {rank["fingerprint"]: rank["line"] for rank in ranks}.items():
             readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
             rank_zero_info(f"rank {', '.join(readers)}: {line}")
+
+    def _site(self) -> str:
+        """Return a name that ranks with the same examples share. A digest would let others test guesses of them. Collective."""
+        assert self.trainer is not None
+        size = len(self.train)
+        ranks = gather(self.trainer, (size, self.trainer.node_rank, os.path.abspath(self.path), self.same_data))
+        if len({rank[3] for rank in ranks}) > 1:
+            raise InputError("--data.same_data must be equal on all ranks")
+        sizes = [place[0] for place in set(ranks)]
+        if self.same_data is None and len(set(sizes)) < len(sizes):
+            raise InputError(
+                "ranks have equally many examples, and a private run cannot compare them: set --data.same_data true if they "
+                "are copies, or false"
+            )
+        if self.same_data and len(set(sizes)) > 1:
+            raise InputError(f"--data.same_data=true: the ranks have {[rank[0] for rank in ranks]} examples")
+        first = 0 if self.same_data else ranks.index(ranks[self.trainer.global_rank])
+        return f"{size} examples of rank {first}"
 
     def _read(self, module: Any) -> tuple[Split, Split]:
         limit = module.max_context
@@ -163,6 +198,13 @@ class TextData(LightningDataModule):
         """Full batches, and equally many on all ranks."""
         shares = self._shares
         longest = max(math.ceil(size / readers) for (_, size), readers in shares.sites.items())
+        if self.private:
+            fewest = min(size // readers for (_, size), readers in shares.sites.items())
+            if self.batch_size >= fewest:
+                raise InputError(
+                    f"--data.batch_size={self.batch_size}: must be below the {fewest} examples of a rank in a private run"
+                )
+            return self._loader(self.train, PoissonSampler(shares.own, self.batch_size, length=longest))
         seed = self.seed * shares.replicas + shares.replica
         sampler = _Continuing(shares.own, seed, length=self._filled(longest))
         if self.trainer is not None and not isinstance(self.trainer.strategy, RankFiles):

@@ -29,13 +29,16 @@ from .samples import generate
 
 _RUN = "lightning_dopt.llm_finetune"
 """Entry of a checkpoint with what a resumed run must have in common with it."""
+_LOGGED = 2
+"""Examples of a batch that ``train/loss`` is of in a private run."""
 
 
 class CausalLM(LightningModule):
     """Fine-tunes a causal language model of ``transformers`` on the batches of :class:`TextData`.
 
     The loss of a batch is the sum over its tokens, divided by the number of tokens in an average batch. So every token has the
-    same weight, whichever batch, micro-batch or rank it is in, and ranks need not exchange counts.
+    same weight, whichever batch, micro-batch or rank it is in, and ranks need not exchange counts. With
+    :class:`~lightning_dopt.callbacks.DifferentialPrivacy` every example has the same weight instead.
 
     Args:
         name: A model on the hub, or a folder that ``save_pretrained`` has written.
@@ -140,10 +143,20 @@ class CausalLM(LightningModule):
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         """Return the loss; ``train/loss`` is the mean over the tokens of this rank's batch."""
+        if self._data.private:
+            return self._private_step(batch)
         logits, targets = self._predict(batch)
         total = functional.cross_entropy(logits, targets, reduction="sum")
         self.log("train/loss", total.detach() / len(targets), prog_bar=True, batch_size=len(targets))
         return total / (len(batch[0]) * self._data.tokens_per_example)
+
+    def _private_step(self, batch: tuple[Tensor, Tensor]) -> Tensor:
+        """Return the mean over the tokens of one example. A whole batch is only logged, and a few of its examples do for that."""
+        inputs, targets = (tensor[:_LOGGED] for tensor in batch)
+        length = int((targets != IGNORED).any(0).nonzero().max()) + 1  # without the padding for longer examples
+        loss = functional.cross_entropy(*self._predict((inputs[:, :length], targets[:, :length])))
+        self.log("train/loss", loss.detach(), prog_bar=True, batch_size=len(inputs))
+        return loss
 
     def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
         """Add a batch to the perplexity over the tokens of all ranks."""
