@@ -29,11 +29,23 @@ def logged_names(trainer: Any, validation: bool) -> set[str]:
     return {result.meta.name + suffix for result in results.values() for suffix in ("", "_step", "_epoch")}
 
 
+def forget_logged(trainer: Any) -> None:
+    """Drop the records of logged names: each keeps the function that reduces it, and a second fit must not have another."""
+    loop = trainer.fit_loop.epoch_loop
+    loop._results.clear()
+    loop.val_loop._results.clear()
+
+
 def logged_name(frame: FrameType) -> str | None:
     """The name of the logged value that this frame reduces; ``None`` if it is no frame of Lightning's logging."""
     if not frame.f_globals.get("__name__", "").endswith(".logger_connector.result"):
         return None
     return str(frame.f_locals["self"].meta.name)
+
+
+def is_persistent(metric: Any) -> bool:
+    """Whether a state dict holds a state of this metric of torchmetrics."""
+    return any(metric._persistent.values())
 
 
 def uncompiled_step(module: LightningModule) -> Callable[..., Any]:

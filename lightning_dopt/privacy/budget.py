@@ -111,7 +111,7 @@ def _counts(history: Iterable[Sequence[float]]) -> dict[tuple[float, float], flo
     return counts
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=256)
 def _one_step(noise: float, rate: float) -> Any:
     return _analysis().compute_rdp(q=rate, noise_multiplier=noise, steps=1, orders=ORDERS)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._random import key
+from lightning_dopt._random import forked_random, key
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.lightning import Callback, CombinedLoader, LightningModule, Trainer, rank_zero_warn
 from lightning_dopt.privacy import _private
@@ -25,7 +25,6 @@ from lightning_dopt.privacy.patches import Patches
 from lightning_dopt.privacy.per_sample import Named, PerSample, loss_of, rebuilt, tensors_of
 from lightning_dopt.privacy.senders import Senders
 from lightning_dopt.privacy.weights import Weights
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 Call = Callable[..., Any]
 _HOOK = "a hook"
@@ -89,10 +88,12 @@ class Gate:
             if type(callback).on_train_batch_end.__module__ == "lightning_dopt.callbacks.low_rank":
                 wrap(callback, "on_train_batch_end", self._trusted)  # ReLoRA merges adapters into the weights
         self.senders.guard(self._patches)
+        _private.forget_logged(trainer)
 
     def close(self) -> None:
         """Leave the Trainer as it was."""
         self._patches.undo()
+        _private.forget_logged(self.trainer)
 
     def _teardown(self, on_failure: Callable[[], None], teardown: Call) -> None:
         try:
@@ -208,18 +209,11 @@ class Gate:
             self.attributes.check(partial(per_sample.has_finite_loss, batch, self._index))
             return self.mechanism.gradients(self.trainer, per_sample, batch, self._index, has_loss)
 
-    @contextmanager
-    def _secret_randomness(self) -> Iterator[None]:
+    def _secret_randomness(self) -> AbstractContextManager[None]:
         """Draw dropout from a secret. How many numbers a step takes depends on its samples, and checkpoints would show it."""
         if self.mechanism.options.seed is not None or not self.mechanism.noise:
-            yield
-            return
-        state = rng_state()
-        torch.manual_seed(secrets.randbits(63))
-        try:
-            yield
-        finally:
-            set_rng_state(state)
+            return nullcontext()
+        return forked_random(self.module.device, secrets.randbits(63))
 
     def _optimizer_step(self, step: Call, optimizer: Any, closure: Call, *args: Any, **kwargs: Any) -> Any:
         def closure_without_loss() -> Any:

@@ -139,7 +139,7 @@ class Senders:
         for name, metric in metrics.items() if trained else ():
             if metric.update_count > before.get(id(metric), 0) and not self.is_public(name):
                 self._trained_metrics.add(id(metric))
-                if metric.state_dict().keys() & metric.metric_state.keys():
+                if _private.is_persistent(metric):
                     raise ValueError(
                         f"DifferentialPrivacy: checkpoints would hold the metric {name!r} of training samples without "
                         "noise; call its persistent(False)"

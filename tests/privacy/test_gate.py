@@ -280,6 +280,16 @@ def test_refusals(reason: str) -> None:
     assert "\n" not in str(error.value)
 
 
+def test_a_trainer_is_left_as_it_was_and_fits_again() -> None:
+    callback, module = private(), Regressor()
+    fitted = trainer("auto", 1, callbacks=[callback], max_steps=2)
+    for steps in (2, 4):
+        fitted.fit_loop.epoch_loop.max_steps = steps
+        fitted.fit(module, regression())
+        assert not {"training_step", "reduce", "teardown"} & {*vars(fitted.strategy), *vars(module)}
+    assert callback.budget.history == [[1.0, 1.0, 2]]  # the loader has begun again
+
+
 def test_a_reloaded_loader_is_checked() -> None:
     fitted = trainer("auto", 1, callbacks=[private()], max_epochs=2, reload_dataloaders_every_n_epochs=1)
     with pytest.raises(ValueError, match="WeightedRandomSampler may use a sample twice"):
