@@ -31,6 +31,7 @@ from lightning_dopt.what import Parameters, What, what_of
 __all__ = ["OnNonfinite", "Plan", "Signal", "Sync", "check_partial", "is_exact"]
 
 Signal = Literal["value", "delta"]
+StateDtype = Literal["float32", "bfloat16"]
 OnNonfinite = Literal["auto", "raise", "skip", "ignore"]
 P = TypeVar("P", bound=Part)
 _MANY = 8  # world size above which copies of all other replicas cause a warning
@@ -134,10 +135,17 @@ class Plan(Part):
             same ``RuntimeError``, which names the step and the ranks. Only for plans that average gradients in each
             step and nothing else, since other replicas may differ. A comparison reads the parameters once and needs an
             all-reduce of 16 bytes per rank.
+        state_dtype: ``"bfloat16"`` keeps the momentum of outer SGD and the residuals of error feedback in half the memory.
+            Arithmetic stays in float32, as do anchors and other memories.
+        shard_outer: Whether the ranks of a site divide the state of outer optimizers among them, as in ``diloco(within=8)``.
+            Each steps its share of the anchor, and one more all-gather inside the site joins the shares. Results are the same.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.
     """
+
+    state_dtype: StateDtype = "float32"  # also for pickles without them
+    shard_outer: bool = False
 
     def __init__(
         self,
@@ -147,6 +155,9 @@ class Plan(Part):
         checksum: bool = False,
         on_nonfinite: OnNonfinite = "auto",
         compare_every: int = 0,
+        *,
+        state_dtype: StateDtype = "float32",
+        shard_outer: bool = False,
     ) -> None:
         self.corrections = [_typed("corrections", c, Correction, "Plan") for c in corrections]
         self.syncs = [_remembering(_typed("syncs", s, Sync, "Plan"), self.corrections) for s in syncs]
@@ -162,6 +173,9 @@ class Plan(Part):
                 "gradients in every step and nothing else are equal"
             )
         _check_outers(self.syncs)
+        check_choice("Plan", "state_dtype", state_dtype, get_args(StateDtype))
+        self.state_dtype, self.shard_outer = state_dtype, check_flag("Plan", "shard_outer", shard_outer)
+        _check_storage(self)
         for correction in self.corrections:
             if correction.directs:
                 _check_directing(self.syncs, correction)
@@ -184,7 +198,19 @@ class Plan(Part):
         ``None`` keeps ``compare_every``.
         """
         compare = self.compare_every if compare_every is None else compare_every
-        return Plan(self.syncs, self.corrections, self.seed, checksum, on_nonfinite, compare)
+        return self._with(checksum=checksum, on_nonfinite=on_nonfinite, compare_every=compare)
+
+    def storing(self, *, state_dtype: StateDtype | None = None, shard_outer: bool | None = None) -> Plan:
+        """Return the same plan with less memory for its state: ``plans.slow_link().storing(state_dtype="bfloat16")``.
+
+        ``None`` keeps an option as it is.
+        """
+        options = {"state_dtype": state_dtype, "shard_outer": shard_outer}
+        return self._with(**{name: value for name, value in options.items() if value is not None})
+
+    def _with(self, **changes: Any) -> Plan:
+        names = [parameter.name for parameter in Plan._parameters()]
+        return Plan(**{name: getattr(self, name) for name in names} | changes)
 
     def nonfinite(self, n: int) -> Literal["raise", "skip", "ignore"]:
         """Return the meaning of ``on_nonfinite`` for world size ``n``."""
@@ -283,6 +309,30 @@ class Plan(Part):
     def sync_seed(self, index: int) -> int:
         """Return the seed of random codecs for sync number ``index``."""
         return key(self.seed, index)
+
+
+def _check_storage(plan: Plan) -> None:
+    """Refuse options for the state of a plan that would have no effect, or a wrong one."""
+    memories = [as_compressor(sync.codec)[1] for sync in plan]
+    rules = [sync.outer.as_sgd() for sync in plan if sync.outer is not None]
+    narrows = any(m is not None and m.accumulates for m in memories) or any(sgd and sgd[1] for sgd in rules)
+    if plan.state_dtype != "float32" and not narrows:
+        raise ValueError(
+            f"Plan(state_dtype={plan.state_dtype!r}): this plan has no ErrorFeedback and no outer SGD with momentum"
+        )
+    outers = [sync for sync in plan if sync.outer is not None] if plan.shard_outer else []
+    if plan.shard_outer and not (outers and all(map(_divides, outers)) and not plan.corrections):
+        raise ValueError(
+            "Plan(shard_outer=True): needs sites with equal anchors, an elementwise outer optimizer and no corrections, as in "
+            "diloco(within=8) or slow_link(within=8)"
+        )
+
+
+def _divides(sync: Sync) -> bool:
+    """Return whether the ranks of a site take the same outer step, element by element."""
+    in_sites = sync.topology.complete and (sync.topology.site_size or 1) > 1
+    elementwise = sync.outer is not None and sync.outer.sharded and not isinstance(sync.outer, FromOptimizer)
+    return in_sites and elementwise and sync.signal == "delta" and not sync.apply.needs_own
 
 
 def is_exact(codec: Codec) -> bool:

@@ -294,6 +294,12 @@ class FlatGradients:
             if copies:
                 torch._foreach_copy_(copies, sources)
 
+    def adopt(self) -> None:
+        """After :meth:`gather`: make the gradients views of the buffer, which frees their own memory."""
+        for p, gradient in zip(self.parameters, self._gradients, strict=True):
+            if p.grad is not None and p.grad.layout == torch.strided and p.is_contiguous():
+                p.grad = gradient
+
     def scatter(self, used: Sequence[bool] | None = None) -> None:
         """Set the gradients to views of the buffer, without copying. Sparse gradients become sparse again.
 

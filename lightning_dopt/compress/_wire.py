@@ -15,6 +15,8 @@ from lightning_dopt.compress.base import Compressor, Shape, numel
 
 TILE = 1 << 18
 """Elements processed at a time on a CPU: scratch of this size stays in cache; temporaries of whole tensors cause page faults."""
+DEVICE_TILE = 1 << 22
+"""The same on an accelerator: enough to fill it, and scratch does not grow with the model."""
 
 
 class FlatCompressor(Compressor):
@@ -104,7 +106,7 @@ def tiles(d: int, block: int, device: torch.device, start: int = 0) -> Iterator[
     if not width:
         return
     whole = d - d % width
-    step = tile_of(width) if device.type == "cpu" else whole
+    step = tile_of(width) if device.type == "cpu" else max(1, DEVICE_TILE // width) * width
     for first in range(start, whole, step):
         yield first, min(first + step, whole), width
     if whole < d:

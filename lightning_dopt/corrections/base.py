@@ -112,6 +112,9 @@ class BoundCorrection:
     needs_own: bool = False
     """Whether :meth:`on_received` must be called, with this rank's decoded message."""
 
+    reads_sent: bool = True
+    """Whether any hook needs the lane as it was when a message was formed. If not, the lane itself may hold the message."""
+
     passes: int = 1
     """Number of forward and backward passes per step, set by :meth:`on_begin`; :meth:`perturb` is called before the second."""
 

@@ -29,6 +29,7 @@ class SignStep(Correction):
 
 class _BoundSigns(BoundCorrection):
     slots = frozenset({"gradients"})
+    reads_sent = False
 
     def __init__(self, context: Context) -> None:
         self.directions = frozenset(context.parameters)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import torch
 from torch import Tensor
 
 from lightning_dopt._random import key
@@ -14,10 +15,11 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
+from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, tracker_lane
-from lightning_dopt.topology import Complete
+from lightning_dopt.topology import Complete, Sites
 from lightning_dopt.topology.weights import RowNormalised
 
 
@@ -32,7 +34,7 @@ class Builder:
         corrections: Those of the plan, bound to this replica.
         groups: Names of parameters by optimizer.
         buffers: The module's buffers.
-        offload: Whether anchors and outer optimizers are kept in the memory of the host.
+        offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
         prefix: Put before the labels of the syncs.
 
     Attributes:
@@ -58,7 +60,8 @@ class Builder:
     ) -> None:
         self.plan, self.world, self.flat, self.context = plan, world, flat, context
         self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
-        self.offload, self.prefix = offload, prefix
+        self.prefix = prefix
+        self.storage = Storage(offload, None if plan.state_dtype == "float32" else getattr(torch, plan.state_dtype))
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
         self.runners: list[SyncRunner] = []
@@ -104,10 +107,19 @@ class Builder:
         self, sync: Sync, label: str, lanes: list[Lane], channels: list[Channel], corrections: list[BoundCorrection]
     ) -> SyncRunner:
         runners = [
-            self.lane_class(sync, lane, channel, corrections, self.context.lr, self.offload)
+            self.lane_class(sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync))
             for lane, channel in zip(lanes, channels, strict=True)
         ]
         return SyncRunner(sync, label, runners)
+
+    def _site(self, sync: Sync) -> World | None:
+        """The ranks that divide the state of a sync's outer optimizer among them."""
+        size = sync.topology.site_size
+        if not self.plan.shard_outer or sync.outer is None or size is None or min(size, self.world.size) == 1:
+            return None
+        return (
+            self.world.part(Sites(size).members(self.world.size), fast=True) if size < self.world.size else self.world
+        )
 
     def _parameters(self, index: int, sync: Sync, label: str) -> SyncRunner:
         """The runner of a sync of parameters, or of the elements that a correction has chosen."""
@@ -141,7 +153,8 @@ class Builder:
             copies = [FlatGradients(parameters, part) for lane in lanes for part in buckets(lane, size)]
         runner = self._runner(index, sync, label, [c.lane for c in copies])
         on_nonfinite = self.plan.nonfinite(self.world.size)
-        return GradientRunner(runner, copies, parameters, on_nonfinite != "ignore", on_nonfinite == "skip")
+        only = sum(other.what.slot == "gradients" for other in self.plan) == 1
+        return GradientRunner(runner, copies, parameters, on_nonfinite != "ignore", on_nonfinite == "skip", only)
 
     def fill_states(self, runner: SyncRunner) -> None:
         """Make the lanes of a sync of optimizer states: they exist only after the optimizer's first step."""

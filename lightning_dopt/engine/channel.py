@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor
@@ -17,10 +17,11 @@ from lightning_dopt.engine.encoder import Encoder
 from lightning_dopt.engine.flight import Buffers, Flight
 from lightning_dopt.engine.received import Inspection
 from lightning_dopt.engine.side_stream import SideStream
+from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.engine.transfers import Transfers
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
-from lightning_dopt.transport import TwoPhase, Way, busiest, choose, sums
+from lightning_dopt.transport import TwoPhase, Way, busiest, choose, is_plain, sums
 
 
 class Channel:
@@ -47,12 +48,20 @@ class Channel:
     ) -> None:
         self.sync, self.lane, self.world, self.seed, self.label = sync, lane, world, seed, label
         self.encoder = Encoder(sync.codec, lane, world, label, share)
-        self.transfers = Transfers(world, sync.topology, label, Inspection(world, label, seed, checksum), Buffers(lane))
+        buffers = Buffers(lane, sync.when.period == 1)
+        self.transfers = Transfers(world, sync.topology, label, Inspection(world, label, seed, checksum), buffers)
         self.memory = as_compressor(sync.codec)[1]
         self.linked = may_lose_links(sync, world)
         start, encoder, seal = lane.live.detach().to(lane.message_dtype), self.encoder, self.transfers.inspection.nbytes
         self.two_phase = TwoPhase(
-            sync.codec, encoder.parts(), encoder.shapes, start, world.size, world.rank, seal, sync.combine.results
+            sync.codec,
+            encoder.parts(),
+            encoder.shapes,
+            start.to("meta"),
+            world.size,
+            world.rank,
+            seal,
+            sync.combine.results,
         )
         """Both legs of a mean, if messages travel in two phases."""
         self.state = ChannelState(
@@ -72,6 +81,10 @@ class Channel:
     def _set_transport(self, transport: Way, reason: str) -> None:
         self.transport, self.reason = transport, reason
         self.state.two_phase = transport == "two_phase"
+        legs = self.two_phase
+        if self.state.two_phase and legs.relay is not None and any(t.is_meta for t in legs.state.values()):
+            like = self.lane.live[legs.mine.first : legs.mine.last].detach().to(self.lane.message_dtype)
+            legs.state.update(legs.relay.state(like))  # other transports need none
 
     def _chosen(self) -> tuple[Way, str]:
         """How messages travel, and why; see :func:`~lightning_dopt.transport.choose`."""
@@ -130,6 +143,54 @@ class Channel:
             legs = max((piece.codec.sums_per_message for piece in self.encoder.packing.pieces), default=1)
         return self.exchanges * legs
 
+    # ------------------------------------------------------------------ memory
+
+    def stow(self, storage: Storage) -> None:
+        """Keep the codec's memory as ``storage`` says. Only residuals are narrowed: shifts must stay equal to others' sums."""
+        if self.memory is not None:
+            self.state.stow(storage, self.memory.accumulates)
+
+    @cached_property
+    def overwrites(self) -> bool:
+        """Whether the result of an exchange can take the place of its message, so that a round needs one vector."""
+        combine = self.sync.combine
+        if not (is_plain(combine) and combine.in_place):
+            return False
+        return not self.encoder.exact if self.memory is None else not self.memory.rereads
+
+    @cached_property
+    def waits_its_turn(self) -> bool:
+        """Whether a bucket of gradients is sent only when the one before is complete, so that one memory at a time is fetched."""
+        stowed = self.state.works_in and self.sync.what.slot == "gradients" and not self.sync.apply.overlaps
+        return bool(stowed) and (self.sums or any(t.device != self.state.device for t in self.state.memory.values()))
+
+    def _loaded(self, message: Tensor, wire: RoundWire) -> Tensor:
+        """Add the memory to a message. A residual that is kept elsewhere passes through the message, in parts."""
+        memory, state = self.memory, self.state
+        assert memory is not None
+        if not (state.works_in and memory.accumulates and self.overwrites):
+            wire.memory = state.fetch()
+            return memory.load_packed(message, wire.memory, self.encoder.packing)
+        (name,) = memory.keys
+        for part, kept in parts(message, state.memory[name]):
+            part.copy_(memory.load(part, {name: kept.to(part.device, part.dtype)}))
+        wire.memory = {name: message}
+        return message
+
+    def _sent(self, wire: RoundWire) -> None:
+        """Put a residual back as soon as the own message has been taken from it."""
+        if self.state.works_in and self.memory is not None and self.memory.accumulates and wire.memory is not None:
+            self.state.put_back(wire.memory)
+            wire.memory = {}
+
+    def _room(self, message: Tensor, wire: RoundWire) -> Tensor:
+        """A vector for the result of an exchange, with any content; the message must have been encoded."""
+        return message if self.overwrites else self.buffers.take(wire.buffers)
+
+    def _room_for_own(self, message: Tensor, value: Tensor, wire: RoundWire) -> Tensor:
+        """A vector for this rank's decoded message, with any content."""
+        return message if self.overwrites and not wire.need_own and value is not message else torch.empty_like(value)
+
     # ------------------------------------------------------------------ one round
 
     def at(self, round_: int) -> Channel:
@@ -141,7 +202,8 @@ class Channel:
         wire = RoundWire(self, step, round_ * self.exchanges, need_own)
         flight = Flight(self.sync.combine.communicate(wire, message, self.state.combine), step, self.side)
         flight.hops = self.hops
-        flight.start()
+        if need_own or not self.waits_its_turn:
+            flight.start()
         flight.own, flight.buffers = wire.own, wire.buffers
         return flight
 
@@ -162,33 +224,39 @@ class Channel:
         partial = self.memory is not None and self.memory.partial
         value = message
         if self.memory is not None and takes_part:  # else it is left as it is
-            value = self.memory.load_packed(message, self.state.memory, self.encoder.packing)
+            value = self._loaded(message, wire)
         errors = self._measure([value], wire, exchange, seed)  # all ranks take part in that
         if not takes_part:
             mixed = yield from self._exchanged(None, seed, wire, exchange, message)
             yield from self.encoder.choose(errors)
-            return self._received(mixed, mixed.new_empty(0), message, wire.round + exchange) if partial else mixed
+            return self._received(mixed, mixed.new_empty(0), message, wire, exchange) if partial else mixed
         own: Tensor | None
         if self.sums:
-            own, mixed = yield from self._summed(value, seed, wire)
+            own, mixed = yield from self._summed(message, value, seed, wire)
         elif self.transport == "two_phase" and self.world.weights is None:
-            own, mixed = yield from self._relayed(value, seed, wire)
+            own, mixed = yield from self._relayed(message, value, seed, wire)
         else:
             payload = self.encoder.encode(value, seed)
-            own = self._decoded_own(payload, value, seed, wire)
+            own = self._decoded_own(payload, message, value, seed, wire)
+            self._sent(wire)
+            del value  # not kept while the message travels
             mixed = yield from self._exchanged(payload, seed, wire, exchange, message)
         yield from self.encoder.choose(errors)
         if self.memory is None:
             return mixed
         assert own is not None
-        return self._received(mixed, own, message, wire.round + exchange)
+        return self._received(mixed, own, message, wire, exchange)
 
-    def _received(self, mixed: Tensor, own: Tensor, message: Tensor, round_: int) -> Tensor:
+    def _received(self, mixed: Tensor, own: Tensor, message: Tensor, wire: RoundWire, exchange: int) -> Tensor:
         """Hand the mixed messages to the memory; a partial sum is not divided by the weight of its ranks."""
         assert self.memory is not None
         if self.memory.partial and self.sync.topology.partial:
-            mixed.mul_(self.sync.topology.share(self.world.size, round_))
-        return self.memory.received(mixed, own, message, self.state.memory)
+            mixed.mul_(self.sync.topology.share(self.world.size, wire.round + exchange))
+        fetched, wire.memory = self.state.fetch() if wire.memory is None else wire.memory, None
+        result = self.memory.received(mixed, own, message, fetched)
+        if self.state.works_in:
+            self.state.put_back(fetched)
+        return result
 
     def _received_only(self, message: Tensor, wire: RoundWire, exchange: int, seed: int) -> Comm[Tensor]:
         """The result of a round to which this rank does not contribute; its memory is left as it is."""
@@ -213,7 +281,9 @@ class Channel:
         """In the first exchange of a round: begin to sum what a budget's next choice depends on."""
         return None if exchange else self.encoder.measure(values, wire.round // self.exchanges, seed)
 
-    def _decoded_own(self, payload: Tensor, value: Tensor, seed: int, wire: RoundWire) -> Tensor | None:
+    def _decoded_own(
+        self, payload: Tensor, message: Tensor, value: Tensor, seed: int, wire: RoundWire
+    ) -> Tensor | None:
         """This rank's message as receivers decode it, if it is needed; the memory takes note of it.
 
         A memory that only adds it to one of its tensors gets it decoded there: no vector in between, and of a sparse
@@ -221,27 +291,32 @@ class Channel:
         """
         if self.memory is None and not wire.need_own:
             return None
-        moved = self._moved()
+        moved = self._moved(wire)
         unscaled = all(piece.scale == 1.0 for piece in self.encoder.packing.pieces)
         if moved is not None and unscaled and not wire.need_own:
             self.encoder.decode_add(payload, seed, *moved)
             return value.new_empty(0)
-        wire.own = own = torch.zeros_like(value)
+        own = self._room_for_own(message, value, wire).zero_()
         self.encoder.decode_add(payload, seed, own, 1.0)
-        self._note_sent(own)
-        return own
+        if wire.need_own:
+            wire.own = own
+        return self._note_sent(own, wire)
 
-    def _note_sent(self, own: Tensor) -> None:
+    def _note_sent(self, own: Tensor, wire: RoundWire) -> Tensor:
+        """Hand this rank's decoded message to the memory; return it if the memory reads it again, else an empty tensor."""
         if self.memory is not None:
-            self.memory.sent_packed(own, self.state.memory, self.encoder.packing)
+            assert wire.memory is not None
+            self.memory.sent_packed(own, wire.memory, self.encoder.packing)
+        return own if self.memory is not None and self.memory.rereads else own.new_empty(0)
 
-    def _moved(self) -> tuple[Tensor, float] | None:
+    def _moved(self, wire: RoundWire) -> tuple[Tensor, float] | None:
         """The memory's tensor that the own message is added to, and the factor, if the memory does nothing else with it."""
         memory = self.memory
         if memory is None or memory.moved is None or type(memory).sent is not Memory.sent:
             return None
         name, factor = memory.moved
-        return self.state.memory[name], factor
+        assert wire.memory is not None
+        return wire.memory[name], factor
 
     # ------------------------------------------------------------------ the ways to travel
 
@@ -255,16 +330,20 @@ class Channel:
         total = yield from self.transfers.sum(message)
         return total.mul_(1.0 / len(world.present))
 
-    def _summed(self, value: Tensor, seed: int, wire: RoundWire) -> Comm[tuple[Tensor, Tensor]]:
+    def _summed(self, message: Tensor, value: Tensor, seed: int, wire: RoundWire) -> Comm[tuple[Tensor, Tensor]]:
         """The own message and the mean of all, by the sums that a linear codec asks for."""
         packing, layerwise = self.encoder.packing, self.encoder.compressor.layerwise
         if wire.need_own:
             wire.own = packing.roundtrip(value, seed, seed)
-        moved = self._moved()
+        moved, free = self._moved(wire), value is not message
         if layerwise and self.sync.apply.overlaps:
             value = value.clone()  # the codec reads it again when a memory may have loaded the next message into it
             moved = None
-        out = self.buffers.take(wire.buffers) if layerwise else None
+        out = None
+        if layerwise and not self.overwrites:
+            out = self.buffers.take(wire.buffers)
+        elif layerwise and free:
+            out = message
         rounds = packing.rounds(value, self.state.codec, seed, len(self.world.present), out, moved)
         try:
             part = next(rounds)
@@ -273,27 +352,48 @@ class Channel:
         except StopIteration as stop:
             own, mean = stop.value
         if moved is None:
-            self._note_sent(own)
-        return own, mean
+            own = self._note_sent(own, wire)
+        self._sent(wire)
+        large = (
+            self.overwrites and mean is not message and mean.numel() > PART // 4
+        )  # else a copy costs more than it frees
+        return own, message.copy_(mean.view(-1)) if large else mean
 
-    def _relayed(self, value: Tensor, seed: int, wire: RoundWire) -> Comm[tuple[Tensor | None, Tensor]]:
+    def _relayed(
+        self, message: Tensor, value: Tensor, seed: int, wire: RoundWire
+    ) -> Comm[tuple[Tensor | None, Tensor]]:
         """The own message, if it is needed, and the mean of all in two phases."""
         payloads, own = self.two_phase.encode(value, seed), None
         if self.memory is not None or wire.need_own:
-            wire.own = own = self.two_phase.decode(payloads, seed, torch.empty_like(value))
-            self._note_sent(own)
-        out = self.buffers.take(wire.buffers)
+            own = self._decoded_chunks(payloads, message, value, seed, wire)
+            self._sent(wire)
+        out = self._room(message, wire)
         mixed = yield from self.two_phase.communicate(
             payloads, seed, self.sync.combine, self.transfers.swap_checked, out
         )
         return own, mixed
+
+    def _decoded_chunks(
+        self, payloads: list[Tensor], message: Tensor, value: Tensor, seed: int, wire: RoundWire
+    ) -> Tensor:
+        """:meth:`_decoded_own` for the first of two phases."""
+        moved, chunks = self._moved(wire), self.two_phase.chunks
+        unscaled = all(piece.scale == 1.0 for chunk in chunks if chunk.packing for piece in chunk.packing.pieces)
+        if moved is not None and unscaled and not wire.need_own:
+            for j, (chunk, payload) in enumerate(zip(chunks, payloads, strict=True)):
+                if chunk.nbytes:
+                    chunk.decode_add(payload, moved[0][chunk.first : chunk.last], moved[1], key(seed, 2 * j))
+            return value.new_empty(0)
+        own = self.two_phase.decode(payloads, seed, self._room_for_own(message, value, wire))
+        if wire.need_own:
+            wire.own = own
+        return self._note_sent(own, wire)
 
     def _exchanged(
         self, payload: Tensor | None, seed: int, wire: RoundWire, exchange: int, message: Tensor
     ) -> Comm[Tensor]:
         """Exchange messages one by one, and combine them with the weights of the topology."""
         world, topology, round_ = self.world, self.sync.topology, wire.round + exchange
-        out = self.buffers.take(wire.buffers)
         if world.size == 1:
             assert payload is not None
             got = {0: payload}
@@ -308,7 +408,10 @@ class Channel:
         if self.linked:
             weights = _absorbed(weights, got, world.rank)
         if self.encoder.exact and self.memory is None and self.sync.combine.linear:
-            return _weighted(got, weights, out)
+            if is_plain(self.sync.combine) and self.sync.combine.in_place and message.numel() > PART:
+                return _weighted_in_place(got, weights, message)
+            return _weighted(got, weights, self.buffers.take(wire.buffers))
+        out = self._room(message, wire)
         senders = [j for j in sorted(got) if j in weights]
         if self.sync.combine.by_coefficient:
             payloads = [(weights[j], got[j]) for j in senders]
@@ -377,6 +480,8 @@ class RoundWire:
         self.size, self.rank, self.topology = channel.world.size, channel.world.rank, channel.sync.topology
         self.step, self.round, self.need_own = step, round_, need_own
         self.own: Tensor | None = None
+        self.memory: Tensors | None = None
+        """The state of the codec's memory during an exchange, see :meth:`ChannelState.fetch`."""
         self.buffers: list[Tensor] = []
         self._channel = channel
 
@@ -410,3 +515,13 @@ def _weighted(got: Mapping[int, Tensor], weights: Mapping[int, float], out: Tens
     for j in others:
         out.add_(got[j].view(out.dtype), alpha=weights[j])
     return out
+
+
+def _weighted_in_place(got: Mapping[int, Tensor], weights: Mapping[int, float], message: Tensor) -> Tensor:
+    """:func:`_weighted` into this rank's own message, in parts that stay in cache."""
+    length, size = PART // 8 if message.is_cpu else 4 * PART, message.itemsize
+    scratch = message.new_empty(min(length, message.numel()))
+    for k, part in enumerate(message.split(length)):
+        those = {j: payload[k * length * size :][: part.nbytes] for j, payload in got.items()}
+        part.copy_(_weighted(those, weights, scratch[: len(part)]))
+    return message

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from lightning_dopt.engine.storage import Storage
+
 Tensors = dict[str, Tensor]
 
 
@@ -22,6 +24,7 @@ class ChannelState:
         by_neighbor: Whether ``memory`` holds copies for each neighbor, created by the first message to it.
         codec: State of the codec (warm starts), created by the first messages.
         two_phase: Whether messages travel in two phases; without it ``relay`` is not saved.
+        works_in: The type of each tensor of ``memory`` that is kept on the host or narrower, while a message uses it.
     """
 
     device: torch.device
@@ -31,7 +34,28 @@ class ChannelState:
     by_neighbor: bool = False
     codec: Tensors = field(default_factory=dict)
     two_phase: bool = False
+    works_in: dict[str, torch.dtype] = field(default_factory=dict)
     _kept: dict[str, Tensors] = field(default_factory=dict)
+
+    def stow(self, storage: Storage, narrow: bool) -> None:
+        """Keep the vectors of ``memory`` as ``storage`` says; in its type only if ``narrow``."""
+        for name, tensor in list(self.memory.items()):
+            if tensor.device == self.device and (kept := storage.kept(tensor, narrow)) is not tensor:
+                self.memory[name], self.works_in[name] = kept, tensor.dtype
+
+    def fetch(self) -> Tensors:
+        """Return the memory as a message uses it: itself, or copies that :meth:`put_back` takes."""
+        if not self.works_in:
+            return self.memory
+        return self.memory | {name: self.memory[name].to(self.device, dtype) for name, dtype in self.works_in.items()}
+
+    def put_back(self, fetched: Tensors) -> None:
+        """Keep the tensors of :meth:`fetch`."""
+        for name, tensor in fetched.items():
+            if name in self.works_in:
+                self.memory[name].copy_(tensor)
+            else:
+                self.memory[name] = tensor
 
     def kinds(self) -> dict[str, Tensors]:
         """The state by what it belongs to, as it is named in a checkpoint."""

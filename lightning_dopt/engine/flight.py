@@ -13,6 +13,9 @@ from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.slots import Lane
 
+_SMALL = 2**22
+"""Bytes of buffers that are kept between rounds that are far apart."""
+
 
 class Flight:
     """A message between its send and its apply.
@@ -49,6 +52,8 @@ class Flight:
                 pending = self._comm.send(answer)
             except StopIteration as stop:
                 self._result = stop.value
+                if self.side is None:  # frees the bytes that were received; another stream may still read them
+                    self._pending = None
                 return
         self._pending = pending if self.side is None else self.side.waiting(pending)
 
@@ -69,7 +74,9 @@ class Flight:
         """Wait for what is pending and send what follows from it, if anything does."""
         if self._result is not None:
             return
-        assert self._pending is not None
+        if self._pending is None:  # it was left to begin now
+            self.start()
+            return
         answer = yield self._pending
         self.done += 1
         self._continue(answer)
@@ -98,10 +105,12 @@ class Buffers:
 
     Args:
         lane: Layout of the messages.
+        every_step: Whether each step has a message. Otherwise large buffers are freed after each round.
     """
 
-    def __init__(self, lane: Lane) -> None:
+    def __init__(self, lane: Lane, every_step: bool = True) -> None:
         self.lane = lane
+        self.keeps = every_step or lane.numel * lane.message_dtype.itemsize <= _SMALL
         self._free: list[Tensor] = []
         self._boxes: dict[tuple[int, int], Tensor] = {}
 
@@ -114,7 +123,10 @@ class Buffers:
 
     def give_back(self, flight: Flight) -> None:
         """The result of ``flight`` has been used: others may use its memory."""
-        self._free.extend(flight.buffers)
+        if self.keeps:
+            self._free.extend(flight.buffers)
+        else:
+            self._boxes.clear()
         flight.buffers = []
 
     def boxes(self, lengths: Mapping[int, int]) -> dict[int, Tensor]:

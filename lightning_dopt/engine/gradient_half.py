@@ -143,6 +143,9 @@ class GradientHalf:
     def watch(self, step: int, group: int) -> None:
         """See :meth:`Engine.watch_gradients`."""
         if self.corrections or self.world.clock is not None or self.world.leave_out is not None:
+            if self.world.leave_out is None and all(correction.passes == 1 for correction in self.corrections):
+                for gradient in self.runners[group]:
+                    gradient.collect()
             return
         self.world.step = step
         quiet = self._agreed[group].watched_mode is Mode.QUIET

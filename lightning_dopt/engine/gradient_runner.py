@@ -30,6 +30,7 @@ class GradientRunner:
         parameters: All parameters by name, in the order of the module.
         guarded: Whether a bucket that is not finite is sent as zeros and noted, if it is sent before all gradients are known.
         undo: Whether memories are to be as before if the step is given up; costs a second copy of them.
+        adopts: Whether gradients become views of their bucket once it has them, as with DDP's ``gradient_as_bucket_view``.
     """
 
     def __init__(
@@ -39,8 +40,12 @@ class GradientRunner:
         parameters: Mapping[str, Tensor],
         guarded: bool = False,
         undo: bool = False,
+        adopts: bool = False,
     ) -> None:
         self.guarded, self.undo = guarded, undo
+        self._adopts = adopts and len(copies) > 1
+        self._copied: list[int] = []
+        self._collecting: list[set[str]] | None = None
         self.nonfinite = FINITE
         """Whether a bucket of this step was not finite."""
         self.runner, self.copies = runner, copies
@@ -88,19 +93,43 @@ class GradientRunner:
                 step has no alarm.
         """
         self._has_news = has_news
+        self._missing = self._hooked()
+        self._sent = 0
+        if self.guarded:
+            self.nonfinite = FINITE
+
+    def collect(self) -> None:
+        """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
+        if self._adopts:
+            self._collecting = self._hooked()
+
+    def _hooked(self) -> list[set[str]]:
+        """Put hooks on the parameters, if there are several buckets, and return the names in each bucket."""
         if not self._handles and len(self.copies) > 1:
             for k, copy in enumerate(self.copies):
                 for field in copy.lane.fields:
                     self._handles.append(self._hook(k, field.name))
-        self._missing = [{f.name for f in copy.lane.fields} for copy in self.copies] if self._handles else []
-        self._sent = 0
-        if self.guarded:
-            self.nonfinite = FINITE
+        return [{f.name for f in copy.lane.fields} for copy in self.copies] if self._handles else []
+
+    def _gather(self, bucket: int) -> None:
+        self.copies[bucket].gather()
+        if self._adopts:
+            self._copied.append(bucket)
+
+    def _adopt(self) -> None:
+        """Free the gradients that have been copied. Not in the hook that copies them: later hooks read the rank's own."""
+        while self._copied:
+            self.copies[self._copied.pop()].adopt()
 
     def _hook(self, bucket: int, name: str) -> RemovableHandle:
         def arrived(_: Tensor) -> None:
             if self._missing is not None:
                 self._arrived(bucket, name)
+            elif self._collecting is not None and name in self._collecting[bucket]:
+                self._collecting[bucket].remove(name)
+                if not self._collecting[bucket]:  # nothing is sent, so that the buffer holds this rank's own gradients
+                    self.copies[bucket].gather()
+                    self.copies[bucket].adopt()
 
         return self.parameters[name].register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
 
@@ -111,6 +140,7 @@ class GradientRunner:
                 f"the gradient of {name!r} changed after it had been sent: backward ran twice for one step; use "
                 "what=Gradients(bucket_mb=0), or manual optimization"
             )
+        self._adopt()
         self._missing[bucket].discard(name)
         while self._sent < len(self.order) and not self._missing[self.order[self._sent]]:
             self._send_next()
@@ -120,7 +150,7 @@ class GradientRunner:
         self._sent += 1
         live = self.copies[k].lane.live
         with torch.no_grad(), full_precision(live.device):
-            self.copies[k].gather()
+            self._gather(k)
             if self.guarded and self.watching:
                 bad = silence_bucket(live)
                 self.nonfinite = bad if self.nonfinite is FINITE else bad | self.nonfinite.to(live.device)
@@ -134,9 +164,11 @@ class GradientRunner:
         """After backward: send what has not been sent yet."""
         if self._missing is None:
             self._sent = 0
+        self._adopt()
         while self._sent < len(self.order):
             self._send_next()
-        self._missing = None
+            self._adopt()
+        self._missing = self._collecting = None
         self._has_news = None  # a step that is not watched does not look for the alarm
 
     def land(self) -> Comm[None]:
@@ -163,6 +195,7 @@ class GradientRunner:
 
     def abandon(self) -> None:
         """Drop this round, once its results are complete: memories are as before it."""
+        self._collecting = None
         for lane in self.runner.lanes:
             lane.abandon()
 

@@ -9,21 +9,22 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.apply import Blocking
-from lightning_dopt.comm.world import Comm
+from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
+from lightning_dopt.engine.outer_step import OuterStep
+from lightning_dopt.engine.storage import Storage, parts
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
-
-_HOST = torch.device("cpu")
+from lightning_dopt.transport import is_plain
 
 
 class LaneRunner:
     """Runs one lane of one sync.
 
-    With ``offload`` the anchor and the outer optimizer are kept in the memory of the host, pinned if the lane is on a CUDA device.
-    They are read when a message is formed and moved when a result is applied.
+    With ``offload`` the anchor, the outer optimizer and the codec's memory are kept in the memory of the host, pinned if the lane
+    is on a CUDA device. The anchor is read in parts when a message is formed, and moved on the host when a result is applied.
 
     Args:
         sync: What to do.
@@ -31,7 +32,8 @@ class LaneRunner:
         channel: Carries the messages.
         corrections: Those of the plan.
         lr: The learning rate of a parameter by name, for memories in units of steps.
-        offload: Whether anchor and outer optimizer are kept in the memory of the host.
+        storage: How anchor, outer optimizer and the codec's memory are kept.
+        site: The ranks that divide the state of the outer optimizer among them, if any.
     """
 
     def __init__(
@@ -41,13 +43,18 @@ class LaneRunner:
         channel: Channel,
         corrections: list[BoundCorrection],
         lr: Callable[[str], float] | None = None,
-        offload: bool = False,
+        storage: Storage = Storage(),  # noqa: B008
+        site: World | None = None,
     ) -> None:
-        self.sync, self.lane, self.channel, self.offload = sync, lane, channel, offload
+        self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
+        channel.stow(storage)
         self.corrections = [c for c in corrections if sync.what.slot in c.slots]
+        self._copies_live = sync.apply.merge.needs_sent or any(c.reads_sent for c in self.corrections)
+        plain = is_plain(sync.combine) if channel.memory is None else channel.overwrites
+        self._owns_results = plain and not self.corrections  # otherwise a result may be the state of a component
         self.lr = lr if sync.codec.lr_inside else None
         self.anchor: Tensor | None = None
-        self.optimizer: torch.optim.Optimizer | None = None
+        self.outer: OuterStep | None = None
         self.flights: list[Flight] = []
         self.late: Tensor | None = None
         """Change of this rank that came too late for a round; it is added to the next message."""
@@ -56,13 +63,18 @@ class LaneRunner:
         self._at_rest = sync.apply == Blocking() or sync.apply == Blocking(order="cta")
         self.pull = sync.outer.pull if sync.outer is not None and sync.signal == "value" else 1.0
         if sync.signal == "delta" or sync.outer is not None:
-            self.anchor = lane.live.detach().to(_HOST if offload else None, lane.message_dtype, copy=True)
-            if lane.live.is_cuda and offload:
-                self.anchor = self.anchor.pin_memory()
+            kept = storage.kept(lane.live.detach()) if lane.live.dtype == lane.message_dtype else None
+            if kept is None or kept.device == lane.live.device:
+                kept = storage.kept(lane.live.detach().to(lane.message_dtype, copy=True))
+            self.anchor = kept
         if sync.outer is not None:
             assert self.anchor is not None
-            self._anchors = lane.views(self.anchor)
-            self.optimizer = sync.outer.build(self._anchors)
+            self.outer = OuterStep(sync.outer, lane, self.anchor, storage, site, channel.label)
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer | None:
+        """The outer optimizer, if the sync has one."""
+        return None if self.outer is None else self.outer.optimizer
 
     @property
     def in_place(self) -> bool:
@@ -76,13 +88,26 @@ class LaneRunner:
         if self.channel.checksum and self.channel.sums:  # a sum that is refused must not have replaced it
             return False
         if sync.signal == "delta":
-            return plain and not (self.offload or world.continues or world.leave_out is not None)
+            return plain and not (world.continues or world.leave_out is not None)
         return plain and self.anchor is None
+
+    @property
+    def lends(self) -> bool:
+        """Whether the live buffer holds the message during a round. A lossy result may replace gradients and changes, too."""
+        sync, channel, world = self.sync, self.channel, self.channel.world
+        if self.in_place:
+            return True
+        same_dtype = self.lane.live.dtype == self.lane.message_dtype
+        if not (channel.overwrites and self._at_rest and same_dtype) or self._copies_live or channel.checksum:
+            return False
+        if sync.signal == "delta":
+            return not (self.corrections or world.continues or world.leave_out is not None)
+        return sync.what.slot == "gradients" and self.anchor is None
 
     def _message(self, buffers: list[Tensor]) -> Tensor:
         """What is sent: the live tensor, or its change since the anchor."""
         live = self.lane.live
-        self._lent = self.in_place
+        self._lent = self.lends
         message = live if self._lent else self.channel.buffers.take(buffers)
         if self.sync.signal == "value":
             if message is not live:
@@ -91,9 +116,11 @@ class LaneRunner:
                 message.add_(self._reference(self.anchor), alpha=self.pull - 1.0)
             return message
         assert self.anchor is not None
-        if self.offload:
-            return message.copy_(self.anchor, non_blocking=True).sub_(live)
-        return torch.sub(self.anchor, live, out=message)
+        if self.anchor.device == live.device:
+            return torch.sub(self.anchor, live, out=message)
+        for part, anchor, weights in parts(message, self.anchor, live):
+            torch.sub(anchor.to(live.device, non_blocking=True), weights, out=part)
+        return message
 
     def send(self, step: int, round_: int) -> None:
         """The send half: form the message, encode it, start the transfer."""
@@ -102,7 +129,7 @@ class LaneRunner:
         message, sent = self._message(buffers), None
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
-        if self.sync.apply.merge.needs_sent or self.corrections:
+        if self._copies_live:
             same = live.dtype == self.lane.message_dtype
             sent = channel.buffers.take(buffers).copy_(live) if same else live.clone()
         topology, world = self.sync.topology, channel.world
@@ -139,13 +166,13 @@ class LaneRunner:
             flight = self.flights.pop(0)
             result = yield from flight.finish()
             self._prepare(result, flight)
-        new = self._move_reference(result)
+        new = yield from self._move_reference(result)
         merge = self.sync.apply.merge
         keep = flight.sent is not None and merge.needs_sent and bool(self.corrections)  # they read it, too
         merge(self.lane.live, new, flight.sent.clone() if keep and flight.sent is not None else flight.sent)
         for correction in self.corrections:
-            assert flight.sent is not None
-            correction.on_applied(self.sync.what.slot, self.lane, flight.sent, new, step - self.last_step)
+            sent = new if flight.sent is None else flight.sent  # there is none if no correction reads it
+            correction.on_applied(self.sync.what.slot, self.lane, sent, new, step - self.last_step)
         self.last_step, self._lent = step, False
         if not self.sync.apply.at_next_send:  # else it is still in flight
             self.channel.buffers.give_back(flight)
@@ -189,24 +216,24 @@ class LaneRunner:
         """The anchor where the live tensors are."""
         return anchor.to(self.lane.live.device, non_blocking=True) if self.offload else anchor
 
-    def _move_reference(self, result: Tensor) -> Tensor:
-        if self.anchor is None:
+    def _move_reference(self, result: Tensor) -> Comm[Tensor]:
+        """Return the new reference where the live tensors are; ``result`` may be overwritten."""
+        anchor = self.anchor
+        if anchor is None:
             return result
-        if self.offload:
-            result = result.to(_HOST)
-        if self.sync.signal == "delta":
-            direction = result
+        direction = result.to(anchor.device)
+        if self.sync.signal != "delta":
+            if direction is result and not self._owns_results:
+                direction = direction.clone()
+            for part, reference in parts(direction, anchor):
+                torch.sub(reference if self.pull == 1.0 else self.pull * reference, part, out=part)
+        if self.outer is None:
+            anchor.sub_(direction)
         else:
-            direction = (self.anchor if self.pull == 1.0 else self.pull * self.anchor) - result
-        if self.optimizer is None:
-            self.anchor.sub_(direction)
-        else:
-            for anchor, gradient in zip(self._anchors, self.lane.views(direction), strict=True):
-                anchor.grad = gradient
-            self.optimizer.step()
-            for anchor in self._anchors:
-                anchor.grad = None
-        return self._reference(self.anchor)
+            yield from self.outer.step(direction)
+        if anchor.device == result.device:
+            return anchor
+        return result.copy_(anchor, non_blocking=True) if self._owns_results else self._reference(anchor)
 
     def drain(self) -> Comm[None]:
         """After the last step: apply what is still in flight; local progress made since then is kept on top."""
@@ -222,7 +249,7 @@ class LaneRunner:
                 result.sub_(flight.own, alpha=share)
             assert self.anchor is not None
             before = self._reference(self.anchor).clone()
-            moved = self._move_reference(result) - before
+            moved = (yield from self._move_reference(result)) - before
             self.lane.live.add_(moved.to(self.lane.live.dtype))
 
     def due(self, step: int) -> bool:
@@ -282,8 +309,8 @@ class LaneRunner:
         self.late = None
         if self.anchor is not None:
             self.anchor.copy_(self.lane.live)
-        if self.sync.outer is not None:
-            self.optimizer = self.sync.outer.build(self._anchors)
+        if self.outer is not None:
+            self.outer.reset()
 
     def state_dict(self) -> dict[str, Any]:
         """Everything of this lane that outlives a step (call :meth:`land` first).
@@ -303,8 +330,8 @@ class LaneRunner:
         """Continue from saved state."""
         if self.anchor is not None:
             self.anchor.copy_(state["anchor"])
-        if self.optimizer is not None:
-            self.optimizer.load_state_dict(state["optimizer"])
+        if self.outer is not None:
+            self.outer.load_state_dict(state["optimizer"])
         self.channel.load(state["channel"])
         self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])

@@ -57,7 +57,9 @@ class PhasedChannel(Channel):
         for channel in [self, *self.channels]:
             channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
             channel.state.by_neighbor = first.by_neighbor
+            channel.state.works_in = first.works_in
             channel.transfers.buffers = self.buffers
+        self.overwrites = all(channel.overwrites for channel in self.channels)
 
     def at(self, round_: int) -> Channel:
         """See :meth:`Channel.at`."""

@@ -12,6 +12,7 @@ from lightning_dopt.compress import Identity
 from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.flight import Buffers
+from lightning_dopt.engine.storage import Storage
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Field, Lane
 from lightning_dopt.topology import Complete
@@ -33,9 +34,9 @@ def in_two_levels(sync: Sync, world: World) -> bool:
 
 
 def share_of(lane: Lane, count: int) -> Lane:
-    """The layout of the share of one of ``count`` ranks: one vector, all of equal length."""
+    """The layout of the share of one of ``count`` ranks: one vector, all of equal length. It has no contents."""
     length = -(-lane.numel // count)
-    return Lane(lane.live.new_zeros(length), [Field("share", 0, torch.Size([length]))])
+    return Lane(lane.live.new_zeros(1).expand(length), [Field("share", 0, torch.Size([length]))])
 
 
 class SiteChannel(Channel):
@@ -67,6 +68,7 @@ class SiteChannel(Channel):
             between.encoder, between.memory, between.state, between.transfers,
         )  # fmt: skip
         self._set_transport(between.transport, between.reason)
+        self.overwrites, self.waits_its_turn = sync.combine.in_place, False
 
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
         """See :meth:`Channel.mix`."""
@@ -100,6 +102,10 @@ class SiteChannel(Channel):
     def costs(self) -> tuple[int, int]:
         """See :meth:`Channel.costs`; between sites."""
         return self.between.costs()
+
+    def stow(self, storage: Storage) -> None:
+        """See :meth:`Channel.stow`."""
+        self.between.stow(storage)
 
     def keep(self) -> None:
         """See :meth:`Channel.keep`."""

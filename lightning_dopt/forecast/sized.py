@@ -103,12 +103,17 @@ class SizedLane(LaneRunner):
     def apply(self, step: int) -> Comm[None]:
         """See :meth:`LaneRunner.apply`."""
         if not self.sync.apply.at_next_send or len(self.flights) == 2:
-            yield from self.flights.pop(0).finish()
+            yield from self._finish()
+
+    def _finish(self) -> Comm[None]:
+        yield from self.flights.pop(0).finish()
+        if self.outer is not None and self.outer.site is not None:
+            yield from self.outer.gather(self.outer.site)
 
     def drain(self) -> Comm[None]:
         """See :meth:`LaneRunner.drain`."""
         while self.flights:
-            yield from self.flights.pop(0).finish()
+            yield from self._finish()
 
     def memory(self) -> dict[str, int]:
         """Bytes that this lane stores, by purpose."""
@@ -156,12 +161,10 @@ class SizedLane(LaneRunner):
         return sum(most) * self.lane.numel * self.lane.message_dtype.itemsize
 
     def _outer_state(self) -> int:
-        if self.optimizer is None:
+        if self.outer is None:
             return 0
-        for anchor in self._anchors:
-            anchor.grad = torch.empty_like(anchor)
-        self.optimizer.step()
-        return sum(_size(dict(state)) for state in self.optimizer.state.values())
+        self.outer.step_share(torch.empty_like(self.outer.anchor))
+        return sum(_size(dict(state)) for state in self.outer.optimizer.state.values())
 
 
 class _NoCopy(FlatGradients):

@@ -8,6 +8,8 @@ the exchange. Memories are plain data; the engine owns their tensors, one dictio
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -15,6 +17,14 @@ from torch import Tensor
 from lightning_dopt._part import as_part
 from lightning_dopt.compress.base import Codec, Compressor, Shape
 from lightning_dopt.compress.packing import Packing
+
+F = TypeVar("F", bound=Callable[..., Tensor])
+
+
+def mixed_only(received: F) -> F:
+    """Mark a :meth:`Memory.received` that reads neither ``own`` nor ``signal``: results may then overwrite the signal."""
+    received.mixed_only = True  # type: ignore[attr-defined]
+    return received
 
 
 class Memory(Codec):
@@ -47,6 +57,19 @@ class Memory(Codec):
         if isinstance(codec, Memory):
             raise ValueError(f"{type(self).__name__}(codec={codec!r}): must be a compressor, memories do not nest")
         self.codec = as_part(type(self).__name__, "codec", codec, Compressor)
+
+    @property
+    def rereads(self) -> bool:
+        """Whether it needs its signal or its own message again when the messages of others arrive; see :func:`mixed_only`."""
+        return self.relative or not getattr(type(self).received, "mixed_only", False)
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether its state is one residual that :meth:`load` updates element by element and returns, and :meth:`received` ignores.
+
+        Such a residual can be loaded in parts, and can be rounded without harm to other ranks.
+        """
+        return False
 
     def state(self, like: Tensor) -> dict[str, Tensor]:
         """Create the state for a signal like this: zeros of its shape and device, in float32 or its dtype if wider.

@@ -7,7 +7,7 @@ from torch import Tensor
 from lightning_dopt._checks import check_float
 from lightning_dopt.compress.base import Compressor, Shape
 from lightning_dopt.compress.dense_below import DenseBelow
-from lightning_dopt.compress.memory.base import Memory
+from lightning_dopt.compress.memory.base import Memory, mixed_only
 
 
 class DIANA(Memory):
@@ -56,6 +56,7 @@ class DIANA(Memory):
         """``h <- h + alpha c``."""
         state["own"].add_(own, alpha=self.share(own.shape))
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """``H + mixed``; ``H <- H + alpha mixed``."""
         alpha, mean = self.share(mixed.shape), state["mean"]

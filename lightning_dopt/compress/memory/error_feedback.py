@@ -6,7 +6,7 @@ from torch import Tensor
 
 from lightning_dopt._checks import check_float
 from lightning_dopt.compress.base import Compressor
-from lightning_dopt.compress.memory.base import Memory
+from lightning_dopt.compress.memory.base import Memory, mixed_only
 
 _MATRIX = (1024, 1024)  # shape for contraction constants, since low-rank codecs send vectors whole
 
@@ -43,6 +43,12 @@ class ErrorFeedback(Memory):
         self.decay = check_float("ErrorFeedback", "decay", decay, 0.0, 1.0, open_low=True)
         self.lr_inside = lr_inside
 
+    @property
+    def accumulates(self) -> bool:
+        """See :attr:`Memory.accumulates`; not known of subclasses that change the rule."""
+        rule = ("load", "load_packed", "received", "state", "keys")
+        return all(getattr(type(self), name) is getattr(ErrorFeedback, name) for name in rule)
+
     def load(self, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """``e <- decay e + s``, returned in place."""
         residual = state["residual"] if self.decay == 1.0 else state["residual"].mul_(self.decay)
@@ -52,6 +58,7 @@ class ErrorFeedback(Memory):
         """Error feedback again: the error of the second compression is added to the next mean."""
         return self
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """Return the mixed messages."""
         return mixed
@@ -112,6 +119,7 @@ class EF21(Memory):
         """
         return ErrorFeedback(self.codec)
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """``H <- H + mixed``; returns a copy."""
         return mixed.copy_(state["mean"].add_(mixed))

@@ -12,7 +12,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.compose import Compose
 from lightning_dopt.compress.dense import Identity
 from lightning_dopt.compress.dense_below import DenseBelow
-from lightning_dopt.compress.memory.base import Memory
+from lightning_dopt.compress.memory.base import Memory, mixed_only
 from lightning_dopt.compress.memory.error_feedback import ErrorFeedback
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.compress.phases import Phases
@@ -77,6 +77,7 @@ class DGC(Memory):
                 for first, last in piece.stretches:
                     state["momentum"][first:last].masked_fill_(own[first:last] != 0, 0.0)
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """Return the mixed messages."""
         return mixed
@@ -121,6 +122,7 @@ class DecoupledMomentum(Memory):
                 for first, last in piece.stretches:
                     state["momentum"][first:last] = 0.0
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """Return the mixed messages."""
         return mixed
@@ -208,6 +210,7 @@ class GMF(DGC):
         score = v.abs().mul_(1.0 - fusion).add_(shared.abs().mul_(factor))
         return v * (_selector(codec).roundtrip(score) != 0)
 
+    @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """Return the mixed messages, and add them to ``m``."""
         state["shared"].mul_(self.global_momentum).add_(mixed)

@@ -1,0 +1,101 @@
+"""The step of an outer optimizer on an anchor; its state may be in bfloat16, or divided among the ranks of a site."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.storage import PART, Storage
+from lightning_dopt.outer import Outer
+from lightning_dopt.slots import Field, Lane
+
+_MOMENTUM = "momentum_buffer"
+
+
+class OuterStep:
+    """Moves an anchor by an outer optimizer.
+
+    Args:
+        outer: Makes the optimizer.
+        lane: Layout of the anchor, and the device on which ranks communicate.
+        anchor: Is changed in place.
+        storage: The type in which the momentum of SGD is kept between steps.
+        site: Ranks with equal anchors. Each then steps one share, with the state of this share only, and they gather the shares.
+        label: Name of the sync in the ledger.
+    """
+
+    def __init__(
+        self, outer: Outer, lane: Lane, anchor: Tensor, storage: Storage, site: World | None = None, label: str = ""
+    ) -> None:
+        self.outer, self.lane, self.anchor, self.site, self.label = outer, lane, anchor, site, label
+        self.dtype = storage.dtype if outer.as_sgd() is not None else None
+        self.share = lane.numel if site is None else -(-lane.numel // site.size)
+        self._fields = lane.fields if site is None else self._own_fields(site.rank)
+        self.anchors = [field.of(anchor) for field in self._fields]
+        """The tensors that the optimizer steps."""
+        self.optimizer = outer.build(self.anchors)
+
+    def _own_fields(self, rank: int) -> list[Field]:
+        first, last = min(rank * self.share, self.lane.numel), min((rank + 1) * self.share, self.lane.numel)
+        starts = range(first, last, PART) or [first]
+        return [Field("share", start, torch.Size([min(PART, last - start)])) for start in starts]
+
+    def reset(self) -> None:
+        """Forget the optimizer's state."""
+        self.optimizer = self.outer.build(self.anchors)
+
+    def step(self, direction: Tensor) -> Comm[None]:
+        """Take a step; ``direction`` has the layout and the device of the anchor, and may be overwritten."""
+        self.step_share(direction)
+        if self.site is not None:
+            yield from self.gather(self.site)
+
+    def step_share(self, direction: Tensor) -> None:
+        """Step this rank's tensors. A narrow momentum is widened for a few of them at a time."""
+        pairs = list(zip(self.anchors, self._fields, strict=True))
+        for group in [pairs] if self.dtype is None else _groups(pairs):
+            for anchor, field in group:
+                anchor.grad = field.of(direction)
+                self._convert(anchor, anchor.dtype)
+            self.optimizer.step()
+            for anchor, _ in group:
+                anchor.grad = None
+                self._convert(anchor, self.dtype)
+
+    def _convert(self, anchor: Tensor, dtype: torch.dtype | None) -> None:
+        state = self.optimizer.state.get(anchor, {}) if self.dtype is not None else {}
+        if state.get(_MOMENTUM) is not None:
+            state[_MOMENTUM] = state[_MOMENTUM].to(dtype)
+
+    def gather(self, site: World) -> Comm[None]:
+        """Give all ranks of a site all shares of the anchor."""
+        for start in range(0, self.share, PART):
+            length = min(PART, self.share - start)
+            parts = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
+            mine = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)
+            mine[: len(parts[site.rank])].copy_(parts[site.rank])
+            rows = yield site.all_gather(mine, f"{self.label}/site")
+            for part, row in zip(parts, rows if not mine.is_meta else (), strict=False):
+                part.copy_(row[: len(part)])
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue with the state of the optimizer."""
+        self.optimizer.load_state_dict(state)
+        for anchor in self.anchors:
+            self._convert(anchor, self.dtype)
+
+
+def _groups(pairs: list[tuple[Tensor, Field]]) -> list[list[tuple[Tensor, Field]]]:
+    """Split tensors into groups of about :data:`PART` elements."""
+    groups: list[list[tuple[Tensor, Field]]] = []
+    size = PART
+    for anchor, field in pairs:
+        if size + field.numel > PART or not groups:
+            groups.append([])
+            size = 0
+        groups[-1].append((anchor, field))
+        size += field.numel
+    return groups

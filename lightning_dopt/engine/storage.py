@@ -1,0 +1,36 @@
+"""Where and in which type anchors, outer momentum and error memories are kept between rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+PART = 2**20
+"""Elements that pass between two devices or types at a time."""
+
+
+@dataclass(frozen=True)
+class Storage:
+    """How state is kept. Arithmetic is always that of the messages, in float32 or wider.
+
+    Attributes:
+        offload: Whether it is in the memory of the host.
+        dtype: The type of outer momentum and residuals; ``None``: that of the messages.
+    """
+
+    offload: bool = False
+    dtype: torch.dtype | None = None
+
+    def kept(self, tensor: Tensor, narrow: bool = False) -> Tensor:
+        """Return a tensor as it is kept, pinned if it comes from a CUDA device; itself if that changes nothing."""
+        device = torch.device("cpu") if self.offload and not tensor.is_meta else tensor.device
+        kept = tensor.to(device, self.dtype if narrow and self.dtype is not None else tensor.dtype)
+        return kept.pin_memory() if self.offload and tensor.is_cuda else kept
+
+
+def parts(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Iterate over the same stretches of vectors of equal length, :data:`PART` elements at a time."""
+    return zip(*(vector.split(PART) for vector in vectors), strict=True)

@@ -1,0 +1,134 @@
+"""State in bfloat16 or divided inside sites, and the bytes that a method holds: counted, not timed."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from benchmarks.scale.allocations import Allocations
+from lightning_dopt import EF21, ErrorFeedback, Gradients, Int8, LowRank, Plan, Simulation, Sync, TopK, plans
+from lightning_dopt.engine import channel, outer_step, storage
+from lightning_dopt.strategies.resume.copies import copied
+
+SHAPES = {"a": (40, 30), "b": (7,), "c": (30, 20)}
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    for module in (storage, outer_step, channel):
+        monkeypatch.setattr(module, "PART", 256)
+
+
+def simulation(plan, n=4, shapes=SHAPES):
+    generator = torch.Generator().manual_seed(0)
+    targets = [{k: torch.randn(shape, generator=generator) for k, shape in shapes.items()} for _ in range(n + 1)]
+
+    def backward(rank, replica, step):
+        for name, p in replica.items():
+            p.grad = p.detach() - targets[rank][name]
+
+    return Simulation(plan, n, lambda _: targets[n], backward, lambda ps: torch.optim.SGD(ps, lr=0.05))
+
+
+def weights(run):
+    return torch.cat([p.detach().flatten() for replica in run.replicas for p in replica.values()])
+
+
+def outer_bytes(engine):
+    lanes = [lane for runner in engine.runners for lane in runner.lanes]
+    return sum(t.nbytes for lane in lanes for state in lane.optimizer.state.values() for t in state.values())
+
+
+def resumed(plan, first, steps):
+    second = simulation(plan)
+    first._all(lambda engine: engine.land(), first.alive)
+    for rank, engine in enumerate(first.engines):
+        for name, p in first.replicas[rank].items():
+            second.replicas[rank][name].data.copy_(p)
+        second.engines[rank].load_state_dict(copied(engine.state_dict()))
+    return second.run(steps).finish()
+
+
+@pytest.mark.parametrize("plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=repr)
+def test_a_divided_outer_state_gives_the_same_weights_in_half_the_memory(plan):
+    whole, divided = simulation(plan).run(9).finish(), simulation(plan.storing(shard_outer=True)).run(4)
+    assert torch.equal(weights(resumed(plan.storing(shard_outer=True), divided, 5)), weights(whole))
+    assert outer_bytes(divided.engines[0]) + outer_bytes(divided.engines[1]) == outer_bytes(whole.engines[0])
+    assert outer_bytes(divided.engines[0]) <= outer_bytes(whole.engines[0]) / 2 + 4
+
+
+NARROW = [
+    plans.diloco(2, codec=Int8()),
+    plans.slow_link(4),
+    plans.compressed_ddp(TopK(0.3)),
+    plans.powersgd(2),
+    plans.streaming_diloco(4, 1, 1, codec=ErrorFeedback(LowRank(2))),
+]
+
+
+@pytest.mark.parametrize("plan", NARROW, ids=repr)
+def test_bfloat16_state_is_the_float32_state_rounded_after_each_round(plan):
+    narrow, rounded = simulation(plan.storing(state_dtype="bfloat16")).run(4), simulation(plan)
+    for _ in range(9):
+        rounded.run(1)
+        for lane in (lane for e in rounded.engines for runner in e.all_runners for lane in runner.lanes):
+            states = lane.optimizer.state.values() if lane.optimizer is not None else []
+            pending = lane.flights and lane.channel.sums  # its own message has not left the residual yet
+            for tensor in [
+                *(s["momentum_buffer"] for s in states),
+                *(() if pending else lane.channel.state.memory.values()),
+            ]:
+                tensor.copy_(tensor.bfloat16())
+    lane = narrow.engines[0].all_runners[0].lanes[0]
+    assert lane.channel.state.memory["residual"].dtype == torch.bfloat16
+    assert lane.optimizer is None or all(
+        t.dtype == torch.bfloat16 for s in lane.optimizer.state.values() for t in s.values()
+    )
+    again = resumed(plan.storing(state_dtype="bfloat16"), narrow, 5)
+    assert torch.equal(weights(again), weights(rounded.finish()))
+    assert not torch.equal(weights(again), weights(simulation(plan).run(9).finish()))
+
+
+def test_options_without_an_effect_are_refused_and_checks_keep_them():
+    with pytest.raises(ValueError, match=r"^Plan\(state_dtype='bfloat16'\): this plan has no ErrorFeedback"):
+        plans.compressed_ddp(EF21(Int8())).storing(state_dtype="bfloat16")
+    with pytest.raises(ValueError, match=r"^Plan\(shard_outer=True\): needs sites"):
+        plans.diloco().storing(shard_outer=True)
+    assert plans.diloco().storing(state_dtype="bfloat16").guarded().state_dtype == "bfloat16"
+
+
+class Reads(ErrorFeedback):
+    def received(self, mixed, own, signal, state):
+        return mixed.zero_().add_(signal)
+
+
+def test_a_custom_memory_gets_its_signal_as_it_was():
+    plan = Plan([Sync(what="gradients", codec=Reads(Int8()))])
+    assert torch.equal(weights(simulation(plan).run(2)), weights(simulation(Plan()).run(2)))
+
+
+def gradients(codec):
+    return Plan([Sync(what=Gradients(bucket_mb=0.1), codec=codec)])
+
+
+@pytest.mark.parametrize(
+    ("plan", "held"),
+    [
+        (gradients(ErrorFeedback(Int8())), 1),  # the residual
+        (gradients(ErrorFeedback(LowRank(2))), 1),
+        (plans.diloco(2, codec=Int8()), 3),  # and anchor and momentum
+        (plans.diloco(2, codec=Int8()).storing(state_dtype="bfloat16"), 2),
+        (plans.sparseloco(2), 2),
+    ],
+    ids=repr,
+)
+def test_between_steps_a_method_holds_only_the_state_of_its_equations(plan, held):
+    shapes = {f"w{k}": (128, 128) for k in range(8)}
+    copy = 4 * 8 * 128 * 128
+    alive = []
+    for each in (Plan(), plan):
+        with Allocations() as counted:
+            run = simulation(each, 2, shapes).run(4)
+            alive.append(counted.now["cpu"] / copy / 2)
+        del run
+    assert alive[1] - alive[0] == pytest.approx(held, abs=0.1)
