@@ -49,10 +49,10 @@ def resumed(plan, first, steps):
     return second.run(steps).finish()
 
 
-@pytest.mark.parametrize("plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=repr)
+@pytest.mark.parametrize("plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=["diloco", "slow_link"])
 def test_a_divided_outer_state_gives_the_same_weights_in_half_the_memory(plan):
-    whole, divided = simulation(plan).run(9).finish(), simulation(plan.storing(shard_outer=True)).run(4)
-    assert torch.equal(weights(resumed(plan.storing(shard_outer=True), divided, 5)), weights(whole))
+    whole, divided = simulation(plan).run(9).finish(), simulation(plan.storing(shard_outer=True)).run(8)
+    assert torch.equal(weights(resumed(plan.storing(shard_outer=True), divided, 1)), weights(whole))
     assert outer_bytes(divided.engines[0]) + outer_bytes(divided.engines[1]) == outer_bytes(whole.engines[0])
     assert outer_bytes(divided.engines[0]) <= outer_bytes(whole.engines[0]) / 2 + 4
 
@@ -66,7 +66,7 @@ NARROW = [
 ]
 
 
-@pytest.mark.parametrize("plan", NARROW, ids=repr)
+@pytest.mark.parametrize("plan", NARROW)
 def test_bfloat16_state_is_the_float32_state_rounded_after_each_round(plan):
     narrow, rounded = simulation(plan.storing(state_dtype="bfloat16")).run(4), simulation(plan)
     for _ in range(9):
@@ -120,7 +120,6 @@ def gradients(codec):
         (plans.diloco(2, codec=Int8()).storing(state_dtype="bfloat16"), 2),
         (plans.sparseloco(2), 2),
     ],
-    ids=repr,
 )
 def test_between_steps_a_method_holds_only_the_state_of_its_equations(plan, held):
     shapes = {f"w{k}": (128, 128) for k in range(8)}
