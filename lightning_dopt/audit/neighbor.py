@@ -166,7 +166,7 @@ class _Tap(BoundCorrection):
 
     @property
     def _state(self) -> dict[str, Tensor]:
-        return self.runner.channel.state.memory
+        return self.runner.channel.state.fetch()
 
     def _decoded(self) -> Tensor | None:
         if self._loaded is not None:

@@ -49,9 +49,6 @@ class LaneRunner:
         self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
         channel.stow(storage)
         self.corrections = [c for c in corrections if sync.what.slot in c.slots]
-        self._copies_live = sync.apply.merge.needs_sent or any(c.reads_sent for c in self.corrections)
-        plain = is_plain(sync.combine) if channel.memory is None else channel.overwrites
-        self._owns_results = plain and not self.corrections  # otherwise a result may be the state of a component
         self.lr = lr if sync.codec.lr_inside else None
         self.anchor: Tensor | None = None
         self.outer: OuterStep | None = None
@@ -75,6 +72,17 @@ class LaneRunner:
     def optimizer(self) -> torch.optim.Optimizer | None:
         """The outer optimizer, if the sync has one."""
         return None if self.outer is None else self.outer.optimizer
+
+    @property
+    def _copies_live(self) -> bool:
+        """Whether the live tensors are needed as they were when a message was sent."""
+        return self.sync.apply.merge.needs_sent or any(correction.reads_sent for correction in self.corrections)
+
+    @property
+    def _owns_results(self) -> bool:
+        """Whether a result may be overwritten; that of a custom component may be its state."""
+        plain = is_plain(self.sync.combine) if self.channel.memory is None else self.channel.overwrites
+        return plain and not self.corrections
 
     @property
     def in_place(self) -> bool:

@@ -49,7 +49,9 @@ def resumed(plan, first, steps):
     return second.run(steps).finish()
 
 
-@pytest.mark.parametrize("plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=["diloco", "slow_link"])
+@pytest.mark.parametrize(
+    "plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=["diloco", "slow_link"]
+)
 def test_a_divided_outer_state_gives_the_same_weights_in_half_the_memory(plan):
     whole, divided = simulation(plan).run(9).finish(), simulation(plan.storing(shard_outer=True)).run(8)
     assert torch.equal(weights(resumed(plan.storing(shard_outer=True), divided, 1)), weights(whole))

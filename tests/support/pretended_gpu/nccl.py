@@ -79,13 +79,20 @@ def _on_host(operation, device):
         twin._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._get_backend(device))
         replaced = {"process_group": twin.boxed(), "tag": 0}
         given = [replaced[name] if name in replaced else alias(arg) for name, arg in zip(names, args, strict=False)]
+
+        def run():
+            try:
+                return back(operation(*given))
+            finally:
+                originals.clear()  # the recursive functions would keep the tensors until the next garbage collection
+
         if not strict or "tag" in names:
-            return back(operation(*given))
+            return run()
         free = _connected.setdefault(group, threading.Lock())
         if not free.acquire(blocking=False):
             raise RuntimeError("two threads on one communicator")
         try:
-            return back(operation(*given))
+            return run()
         finally:
             free.release()
 
