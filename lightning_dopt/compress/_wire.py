@@ -82,7 +82,10 @@ def check_length(compressor: Compressor, payload: Tensor, shape: Shape) -> None:
 
 def as_bytes(values: Tensor) -> Tensor:
     """The memory of a tensor as a ``uint8`` vector (a view if it is contiguous)."""
-    return values.contiguous().view(-1).view(torch.uint8)
+    flat = values.contiguous().view(-1)
+    if flat.stride(0) != 1:  # at most one element, which counts as contiguous with any stride
+        flat = flat.as_strided(flat.shape, (1,))
+    return flat.view(torch.uint8)
 
 
 def section(payload: Tensor, start: int, count: int, dtype: torch.dtype) -> Tensor:

@@ -10,6 +10,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 import lightning_dopt as dopt
 from benchmarks.scale.allocations import Allocations
 from lightning_dopt import plans
+from lightning_dopt.comm.checksum import digest
 from lightning_dopt.engine import channel, storage
 from tests.strategies.test_lean_checkpoints import COPY, wide
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
@@ -37,10 +38,11 @@ def device():
 
 def runs(place):
     storage.PART = channel.PART = 2**15
+    digest(torch.zeros(8, dtype=torch.uint8, device=DEVICE))  # its table stays on the device
 
     def fit(plan, offload, callbacks=(), path=None):
         class Held(Callback):
-            def on_train_batch_end(self, *_):
+            def on_train_batch_end(self, trainer, *_):
                 self.copies = counted.now[DEVICE] / COPY
 
         seed_everything(0, verbose=False)
