@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from lightning_dopt.lightning import Trainer
-from lightning_dopt.strategies import PlannedStrategy, SlowLinkStrategy
+from lightning_dopt.strategies import PlannedStrategy, SiteStrategy, SlowLinkStrategy
 
 
 def rate_factor(trainer: Trainer) -> float:
-    """Return 2 where several replicas train with ``slow_link``, else 1.
+    """Return 2 where several replicas train with ``slow_link``, and for sites, else 1.
 
     Adam divides by the noise of one replica's batch, which is larger than that of DDP's batch, and results of rounds come late.
     So at DDP's rate the mean of the replicas moves more slowly, which a short run does not make up for. The measurements are in
     ``docs/measurements/slow_links.md``.
     """
     strategy = trainer.strategy
+    if isinstance(strategy, SiteStrategy):  # their number is not known, and changes
+        return 2.0
     if not isinstance(strategy, SlowLinkStrategy):
         return 1.0
     site = max(sync.topology.site_size or 1 for sync in strategy.plan)

@@ -10,17 +10,17 @@ import lightning_dopt
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 LAYERS = """
-_command _checks _docstrings _names _patch _part _identity _earlier _random _later _units limits files
+_command _checks _docstrings _names _patch _part _identity _earlier _random _later _units limits files tools
 comm topology schedules what layouts slots pace compress optim outer apply combine transport
 corrections plan plans
 engine simulate forecast planner audit
-lowrank asynchronous pipeline local_learning sharded bilevel elastic federated zeroth_order
-lightning
+lowrank asynchronous pipeline local_learning sharded bilevel elastic sites federated zeroth_order
+lightning data
 strategies/_private strategies/resume strategies/heads strategies/processes strategies/base strategies/replica
 strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
-strategies/sharded_checkpoints strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link
+strategies/sharded_checkpoints strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/sites
 strategies/bilevel_module strategies/bilevel strategies/__init__
-data callbacks report export recipes cli _earlier/removed __init__
+privacy callbacks report export recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
 

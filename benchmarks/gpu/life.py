@@ -99,6 +99,8 @@ def _trainer(place: Place, row: Row, *more: L.Callback) -> L.Trainer:
         layout = {"devices": 1, "num_nodes": 1}
     elif place.shares:
         options["process_group_backend"] = "gloo"
+    if row.strategy == "sites":
+        options["url"] = place.folder / "run"
     if isinstance(row.strategy, str):
         entry = StrategyRegistry[row.strategy]
         strategy = entry["strategy"](**entry["init_params"] | options)

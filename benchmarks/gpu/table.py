@@ -71,6 +71,7 @@ def _pipeline(options: Mapping[str, Any], **more: Any) -> Row:
 _plain = partial(Classifier, norm=False)
 _sgd = partial(Classifier, sgd, norm=False)
 _ROUNDS = {"sync_every": 2}
+_SITE = {"plan": plans.diloco(2, outer_momentum=0.5, codec=dopt.ErrorFeedback(dopt.Int8())), "name": "a"}
 _GLOO = {"process_group_backend": "gloo"}
 _NODES = {"node_size": 2}
 _LINK = Clapping("FU", 0.5, dopt.Int8())
@@ -95,6 +96,7 @@ STRATEGIES: dict[str, Row] = {
     "dsoba": Row("dsoba", module=TwoLevels),
     "sparkle": Row("sparkle", module=TwoLevels, alone=True),
     "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
+    "sites": Row("sites", _SITE, ignored=_BYTES),
     "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
     "pipeline": _pipeline({}, module=_plain),
     "sharded": Row("sharded", module=_plain),
@@ -137,7 +139,8 @@ OPTIONS: dict[str, Row] = {
     "CHOCO-SGD between neighbors": _plan(plans.choco_sgd(topology=dopt.Ring()), module=_sgd, ranks=4, alone=True),
     "drift as schedule": _plan(dopt.Plan([dopt.Sync(when=dopt.Drifted(0.02))]), alone=True),
     "without lost ranks": Row("gossip", _GLOO | {"on_lost_peer": "continue", "topology": dopt.Ring()}, alone=True),
-    "sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4, alone=True),
+    "a sharded site": Row("sites", _SITE | {"inside": "sharded"}, module=_plain, ignored=_BYTES),
+    "two sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4, alone=True),
     "sites over gloo": Row("diloco", _ROUNDS | _GLOO | {"within": 2}, ranks=4, alone=True),
     "shards over gloo": Row("flexdemo", _NODES | _GLOO, module=_plain, ranks=4),
     "pipelines over gloo": _pipeline(_GLOO | {"pipeline_size": 2}, module=_plain, ranks=4),

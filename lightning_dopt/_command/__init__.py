@@ -28,6 +28,12 @@ train, with Lightning's command line
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
   dopt slow -n 2 --mbit 20 --ms 25 -- COMMAND  any command behind emulated slow links, with the bytes of each node
 
+train at sites that share only a bucket or a folder
+  dopt fit -c RECIPE --trainer.strategy URL    start or join the run at s3://bucket/run, gs://..., az://... or /folder
+  dopt status URL                              its step, and for each site the rounds counted and missed
+  dopt stop URL                                end it after the next round
+  dopt export URL FOLDER                       its model
+
 look before you train
   dopt tune -c FILE.yaml                       which method to take: measures links and steps, trains nothing
   dopt tune -n N --parameters 7B --mbit 20     the same from numbers
@@ -58,6 +64,8 @@ COMMANDS = (
     "recipes",
     "slow",
     "export",
+    "status",
+    "stop",
 )
 
 
@@ -84,6 +92,10 @@ def answer(words: Sequence[str]) -> str | None:
         from . import recipes
 
         return recipes.answer(words[1:])
+    if command in ("status", "stop"):
+        from . import sites
+
+        return sites.answer(command, words[1:])
     if command in COMMANDS:
         return None
     near = get_close_matches(command or "", COMMANDS, n=1)

@@ -12,6 +12,7 @@ from lightning_dopt.lightning import Callback, LightningModule, Trainer, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.sites import SiteStrategy
 
 
 class CommReport(Callback):
@@ -45,8 +46,10 @@ class CommReport(Callback):
         """Start the clock and log what stays the same."""
         self._started, self._before = time.monotonic() - self._before, 0.0
         strategy = trainer.strategy
+        plan = strategy.plan if isinstance(strategy, ReplicaStrategy) else None
+        plan = strategy.between if isinstance(strategy, SiteStrategy) else plan
         facts = {
-            "strategy": repr(strategy.plan) if isinstance(strategy, ReplicaStrategy) else type(strategy).__name__,
+            "strategy": repr(plan) if plan is not None else type(strategy).__name__,
             "world_size": trainer.world_size,
             "parameters": sum(p.numel() for p in pl_module.parameters() if p.requires_grad),
         }

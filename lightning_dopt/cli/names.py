@@ -135,6 +135,8 @@ def _strategies() -> dict[str, Callable[..., Any]]:
 
 def _with_class_path(key: str, value: str | dict[str, Any]) -> Any:
     known = _known(key)
+    if key == "strategy" and isinstance(value, str) and ("://" in value or value.startswith(("/", "./", "../", "~"))):
+        return {"class_path": _path(strategies.SiteStrategy), "init_args": {"url": value}}
     if isinstance(value, dict) and "class_path" in value:
         made = find(str(value["class_path"]), known)
         return value if made is None else {**value, "class_path": _path(made)}

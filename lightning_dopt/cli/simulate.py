@@ -11,6 +11,7 @@ from lightning_dopt._units import as_bytes, as_seconds, model_size
 from lightning_dopt.cli.large_runs import LEFT_OUT, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.cli.store import add_store, simulate_store
 from lightning_dopt.comm import Link
 from lightning_dopt.forecast import Forecast, forecast
 from lightning_dopt.forecast.closed_form import ClosedForm, closed_form
@@ -23,7 +24,9 @@ def simulate(arguments: Sequence[str]) -> str:
     """``dopt simulate``."""
     name, parser = method_parser("simulate", arguments)
     _add_options(parser)
-    return comparison(request(name, parser, arguments[1:]))
+    add_store(parser)
+    asked = request(name, parser, arguments[1:])
+    return simulate_store(asked.plan, asked.model.shapes, asked.given) if asked.given.store else comparison(asked)
 
 
 def _add_options(parser: OneLine) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from lightning_dopt.cli import names
 from lightning_dopt.cli.methods import add_run, model_and_options
 from lightning_dopt.cli.parsers import OneLine, count
+from lightning_dopt.cli.store import add_store, tune_store
 from lightning_dopt.cli.training import DoptCLI
 from lightning_dopt.comm import Link
 from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer
@@ -34,7 +35,10 @@ def tune(arguments: Sequence[str]) -> str:
     add_run(parser, steps=10_000)
     _add_options(parser)
     _add_facts(parser)
+    add_store(parser)
     model, given = model_and_options(parser, parser.parse_args(words))
+    if given.store:
+        return tune_store(model.shapes, given)
     link = Link(given.mbit or 0.0, given.ms or 0.0)
     step_seconds = 0.1 if given.step_seconds is None else given.step_seconds
     choice = choose(

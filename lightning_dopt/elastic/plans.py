@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lightning_dopt.apply import Blocking, Delay
 from lightning_dopt.combine import Mixing
+from lightning_dopt.combine.robust import Robust
 from lightning_dopt.compress import Budget, Phases
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
@@ -12,7 +13,7 @@ from lightning_dopt.schedules import Every
 from lightning_dopt.topology import Complete
 
 
-def check_elastic(plan: Plan, owner: str) -> None:
+def check_elastic(plan: Plan, owner: str, *, robust: bool = False) -> None:
     """Check that workers can miss rounds of a plan, leave and join.
 
     Between rounds, workers may share only anchors and outer optimizer states, which are equal on all workers. So a
@@ -21,6 +22,7 @@ def check_elastic(plan: Plan, owner: str) -> None:
     Args:
         plan: The plan.
         owner: Name of the class with this option, for errors.
+        robust: Whether rules such as ``Median()`` are allowed, because each worker sees all messages.
 
     Raises:
         ValueError: the plan does not support it; the message names an alternative.
@@ -33,7 +35,7 @@ def check_elastic(plan: Plan, owner: str) -> None:
             "corrections, such as plans.diloco(...)"
         )
     for sync in plan:
-        _check_sync(sync, owner)
+        _check_sync(sync, owner, robust)
     periods = {sync.when.n for sync in plan if isinstance(sync.when, Every)}
     if len(periods) > 1:
         raise ValueError(
@@ -54,7 +56,7 @@ def check_elastic(plan: Plan, owner: str) -> None:
         )
 
 
-def _check_sync(sync: Sync, owner: str) -> None:
+def _check_sync(sync: Sync, owner: str, robust: bool) -> None:
     where = f"{owner}(plan=...): Sync"
     if sync.what.slot != "parameters":
         raise ValueError(
@@ -78,7 +80,7 @@ def _check_sync(sync: Sync, owner: str) -> None:
             f"{where}(apply={sync.apply!r}): a message is always pending, and members may change before it is applied; use "
             "Blocking() or Delay(...)"
         )
-    if not isinstance(sync.combine, Mixing):
+    if not isinstance(sync.combine, (Mixing, Robust) if robust else Mixing):
         raise ValueError(f"{where}(combine={sync.combine!r}): needs every rank; use Mixing()")
     if not isinstance(sync.codec, (Compressor, ErrorFeedback)):
         raise ValueError(

@@ -7,11 +7,16 @@ import re
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 
 from lightning_dopt.export import formats
 from lightning_dopt.export.mean_model import mean_checkpoint
+from lightning_dopt.sites.model import may_be_run, read_model
+from lightning_dopt.sites.status import NoRunError
+
+_RUN_STEP = "lightning_dopt.run_step"
 
 _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
@@ -31,7 +36,8 @@ def export_checkpoint(
     """Write the mean model of a checkpoint, as ``dopt export`` does.
 
     Args:
-        checkpoint: Of any strategy: a file, the folder of a sharded checkpoint, or an address of fsspec.
+        checkpoint: Of any strategy: a file, the folder of a sharded checkpoint, or an address of fsspec. Or
+            the address of a run of sites.
         folder: A local folder; it is created.
         overwrite: Replace a model in the folder. Other files always stay.
         trust: Also load a checkpoint with objects that may run code.
@@ -51,7 +57,7 @@ def export_checkpoint(
         raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
     old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
     _refuse_files(target, old, overwrite)
-    saved = mean_checkpoint(os.path.expanduser(checkpoint), trust, start)
+    saved = _read(os.path.expanduser(checkpoint), trust, start)
     if not saved["state_dict"]:
         raise ValueError(f"{checkpoint} holds no weights")
     target.mkdir(parents=True, exist_ok=True)
@@ -66,7 +72,24 @@ def export_checkpoint(
     for name in old - new:
         (target / name).unlink()
     step = f" of step {saved['global_step']}" if "global_step" in saved else ""
+    if saved.get(_RUN_STEP, 0) > saved.get("global_step", 0):
+        step += f", the newest snapshot of a run at step {saved[_RUN_STEP]} (`dopt stop` or its end writes a new one)"
     return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
+
+
+def _read(path: str, trust: bool, start: Callable[[], nn.Module] | None) -> dict[str, Any]:
+    """Read a checkpoint, or the model of a run of sites in the same form."""
+    if not may_be_run(path):
+        return mean_checkpoint(path, trust, start)
+    try:
+        model = read_model(path)
+    except (NoRunError, ImportError, TimeoutError) as error:  # in a bucket it may be a checkpoint, which fsspec reads
+        try:
+            return mean_checkpoint(path, trust, start)
+        except (ImportError, OSError):
+            raise error from None
+    about = {} if model["about"] is None else {formats.KEY: model["about"]}
+    return {"state_dict": model["state_dict"], "global_step": model["step"], _RUN_STEP: model["run_step"], **about}
 
 
 def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:

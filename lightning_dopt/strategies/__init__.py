@@ -31,6 +31,7 @@ from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.planned import PlannedStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
+from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
 from lightning_dopt.strategies.slow_link import SlowLinkStrategy
 from lightning_dopt.strategies.zeroth_order import ZerothOrderStrategy
 
@@ -57,7 +58,9 @@ __all__ = [
     "PipelineStrategy",
     "PlannedStrategy",
     "ReplicaStrategy",
+    "ShardedSiteStrategy",
     "ShardedStrategy",
+    "SiteStrategy",
     "SlowLinkStrategy",
     "SparkleStrategy",
     "ZerothOrderStrategy",
@@ -122,6 +125,7 @@ _TABLE = {
         "DiLoCo with workers that may fail, leave and join during the run; started by dopt workers",
         notebook=False,
     ),
+    "sites": _Entry(SiteStrategy, "separate jobs that share only a bucket or a folder, and come and go at any time"),
     "zeroth_order": _Entry(
         ZerothOrderStrategy,
         "fine-tuning with forward passes only: a byte for each rank and step, in the memory of inference",

@@ -12,6 +12,7 @@ REFUSED = {
         "has no gradients": "clipping masked_rows",
     },
     "asynchronous": {"other parameters are trainable": "finetuning"},
+    "sites": {"share one set of tensors": "finetuning pruning"},
     "bilevel": {
         "needs a BilevelModule": f"{_OWN_STEPS} still_group own_optimizer_step logs logger_rows adam_and_schedule plateau "
         "metric_objects several_loaders",
@@ -35,6 +36,7 @@ DIFFERENT = {
     ("tied_and_unused", "bilevel"): "a missing derivative counts as zero, so weight decay changes unused parameters",
     **dict.fromkeys(((row, "bilevel") for row in _AUTOMATIC.split()), "Lightning refuses it with manual optimization"),
     ("weights_between_batches", "asynchronous"): _NO_COMMON_STEP,
+    ("weights_between_batches", "sites"): "written weights count as this site's change, which the next round averages",
     ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
 }
 """Rows that have no meaning for a family, with the reason."""

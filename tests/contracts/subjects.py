@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import uuid
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
@@ -124,6 +125,13 @@ def lighthouse(folder):
         yield {"lighthouse": running.address}
 
 
+def new_store(folder):
+    """A store for each fit: a site that finds its run ended trains no more. tests/sites has runs of several sites."""
+    return nullcontext({"url": f"{folder}.{uuid.uuid4().hex}"})
+
+
+_SITE = {"plan": dopt.plans.diloco(2, outer_lr=1.0, outer_momentum=0.0, nesterov=False), "pace": False}
+"""One site with these rounds takes the steps of DDP."""
 _ROUNDS = {"sync_every": 3}
 _STEPS = "own steps"
 _ASYNC = {"family": "asynchronous", "repeatable": False}
@@ -153,6 +161,7 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject(
             "elastic_diloco", "elastic", _ROUNDS | {"workers": 1, "worker": 0}, 1, needs="torchft", around=lighthouse
         ),
+        Subject("sites", "sites", _SITE, exact=True, around=new_store),
         Subject("zeroth_order", "zeroth order", optimizer=sgd, adapt=with_sgd(lr=0.01)),
         Subject("pipeline", "pipeline", {"network": "net", "num_microbatches": 2}, replicas=1, exact=True),
         Subject("sharded", "sharded", exact=True),

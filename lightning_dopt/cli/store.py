@@ -1,0 +1,90 @@
+"""``--store`` of ``dopt simulate`` and ``dopt tune``: time and bill of sites that share only a bucket."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from lightning_dopt import plans
+from lightning_dopt._units import as_bytes, as_seconds, model_size
+from lightning_dopt.forecast import Shapes
+from lightning_dopt.plan import Plan
+from lightning_dopt.sites.forecast import PRICES, Prices, StoreForecast, StoreLink, forecast_sites
+from lightning_dopt_command import BadInputError
+
+SERVICE_SECONDS = 0.03
+"""Assumed time that a store takes for a request."""
+WAITING = 0.1
+"""Part of its time that a site may wait in the plan that ``dopt tune`` chooses."""
+ROUNDS = (8, 16, 32, 64, 128, 256, 512, 1024)
+
+
+def add_store(parser: Any) -> None:
+    """Add the options of a store."""
+    parser.add_argument("--store", choices=list(PRICES), help="forecast SiteStrategy with -n sites, at these prices")
+    parser.add_argument("--down_mbit", type=float, help="with --store: download per site, if it is not --mbit")
+    parser.add_argument(
+        "--price_gb", type=float, help="with --store: dollars per GB downloaded, instead of the list price"
+    )
+
+
+def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
+    """Describe the cost of a plan between sites."""
+    cost, prices = _forecast(plan, shapes, given), _prices(given)
+    day = 86400 / cost.seconds
+    rows = {
+        "time": as_seconds(cost.seconds),
+        "  of it waiting": as_seconds(cost.stall_s),
+        "  from send to result": as_seconds(cost.round_s),
+        "averaging": "by pieces" if cost.means else "all read all",
+        "upload per site": as_bytes(cost.uploaded / given.n),
+        "download per site": as_bytes(cost.downloaded / given.n),
+        "requests": f"{cost.writes + cost.reads:,.0f}",
+        "bill": f"${cost.bill(prices):,.2f}",
+        "  per day": f"${cost.bill(prices) * day:,.2f}",
+    }
+    return "\n".join([_head(shapes, given), "", *(f"{name:<22}{value:>16}" for name, value in rows.items())])
+
+
+def tune_store(shapes: Shapes, given: Any) -> str:
+    """Choose the shortest rounds of ``slow_link`` at which sites hardly wait: short rounds learn more per step."""
+    prices, lines = (
+        _prices(given),
+        [_head(shapes, given), "", f"{'sync_every':>10}{'time':>14}{'waiting':>10}{'bill':>14}"],
+    )
+    costs = {n: _forecast(plans.slow_link(n), shapes, given) for n in ROUNDS if n == ROUNDS[0] or 8 * n <= given.steps}
+    for n, cost in costs.items():
+        bill = f"${cost.bill(prices):,.2f}"
+        lines.append(f"{n:>10}{as_seconds(cost.seconds):>14}{cost.stall_s / cost.seconds:>10.0%}{bill:>14}")
+    fastest = min(cost.seconds for cost in costs.values())
+    chosen = next(n for n, cost in costs.items() if cost.seconds <= (1 + WAITING) * fastest)
+    plan = f"--trainer.strategy URL --trainer.strategy.plan slow_link --trainer.strategy.plan.sync_every {chosen}"
+    why = f"the shortest rounds within {WAITING:.0%} of the best time; longer ones lower the bill, and learn less per step"
+    return "\n".join([*lines, "", f"take sync_every={chosen}: {why}", f"  {plan}"])
+
+
+def _forecast(plan: Plan, shapes: Shapes, given: Any) -> StoreForecast:
+    for option in ("mbit", "down_mbit", "ms", "step_seconds", "price_gb"):
+        if not 0 <= (given[option] or 0) < math.inf:
+            raise BadInputError(f"--{option}={given[option]:g}: must be a number of at least 0")
+    up, down = (mbit * 125_000 if mbit else math.inf for mbit in (given.mbit, given.down_mbit or given.mbit))
+    link = StoreLink(up, down, 2e-3 * (given.ms or 0.0) + SERVICE_SECONDS)
+    return forecast_sites(plan, given.n, shapes, given.steps, link, _step_seconds(given))
+
+
+def _step_seconds(given: Any) -> float:
+    return 0.1 if given.step_seconds is None else float(given.step_seconds)
+
+
+def _prices(given: Any) -> Prices:
+    prices = PRICES[given.store]
+    return prices if given.price_gb is None else replace(prices, gigabyte=given.price_gb)
+
+
+def _head(shapes: Shapes, given: Any) -> str:
+    link = f"{given.mbit:g} Mbit/s up, {given.down_mbit or given.mbit:g} down" if given.mbit else "unlimited upload"
+    steps = f"{given.steps} steps of {as_seconds(_step_seconds(given))}"
+    return (
+        f"{model_size(shapes)}, {given.n} sites, {steps}, {link}; ${_prices(given).gigabyte:g} per GB ({given.store})"
+    )

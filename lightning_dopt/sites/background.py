@@ -1,0 +1,65 @@
+"""An event loop in a thread, so that uploads and downloads continue during training."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class Background:
+    """Runs coroutines in a thread of its own. They can hand work back to the thread that waits for them."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="lightning_dopt.sites", daemon=True)
+        self._thread.start()
+
+    def run(self, coroutine: Coroutine[Any, Any, T], idle: Callable[[], None] = lambda: None, every: float = 1.0) -> T:
+        """Wait for a coroutine, and do what it asks for with :meth:`in_caller`. An error here cancels it.
+
+        Args:
+            coroutine: What to run.
+            idle: Called whenever nothing has happened for ``every`` seconds.
+            every: That time.
+        """
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        future.add_done_callback(lambda _: self._requests.put(None))
+        try:
+            while not future.done():
+                try:
+                    request = self._requests.get(timeout=every)
+                except queue.Empty:
+                    idle()
+                    continue
+                if request is not None and request[1].set_running_or_notify_cancel():
+                    request[1].set_result(request[0]())
+            return future.result()
+        finally:
+            future.cancel()
+
+    async def in_caller(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread that waits in :meth:`run`, which owns the module and the process groups."""
+        answer: Future[T] = Future()
+        self._requests.put((function, answer))
+        return await asyncio.wrap_future(answer)
+
+    def close(self) -> None:
+        """Cancel all coroutines, and end the thread."""
+
+        async def cancel() -> None:
+            tasks = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+        self.run(cancel())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()

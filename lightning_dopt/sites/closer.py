@@ -1,0 +1,271 @@
+"""One round at one site, from its offer to the record: wait for it, or propose it when it is this site's turn."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from lightning_dopt.sites import anchors, closing, log
+from lightning_dopt.sites.client import DamagedError, each, now
+from lightning_dopt.sites.closing import Quorum, Timing
+from lightning_dopt.sites.joining import Entry, Reminder, polled, registered
+from lightning_dopt.sites.layout import Layout, Piece
+from lightning_dopt.sites.log import LEFT, SITE, ForkError, Offer, Record, at, number_of, parse_record, read_record
+from lightning_dopt.sites.snapshots import DOWNLOADS
+
+FEW = 8
+"""Up to this many sites, all download offers as they appear, so that none has to after the record."""
+OFFERS_AT_ONCE = 32
+
+Messages = dict[tuple[str, int], dict[int, Tensor]]
+"""Messages by site and step of their offer, and by piece."""
+
+
+@dataclass
+class Member(Entry):
+    """A site with the model of its run."""
+
+    layout: Layout
+    start: int
+    """The step of the run's first record."""
+
+    @property
+    def site(self) -> str:
+        """Its name in keys and records."""
+        return f"{self.number}-{self.token}"
+
+    async def message(self, offer: Offer, piece: Piece) -> Tensor:
+        """Download a piece of an offer.
+
+        Raises:
+            DamagedError: it is missing or damaged.
+        """
+        key = at("data", offer.step, offer.site, piece.number)
+        content = await self.client.read(key)
+        if content is None:
+            raise DamagedError(f"{self.client.store.url}: {key} is missing")
+        return anchors.message_of(content, piece.nbytes)
+
+
+class Closer:
+    """Waits for the record of a round. Sites take turns to propose it, so a dead one costs one turn.
+
+    Args:
+        member: This site.
+        parent: The record before.
+        own: This site's offer.
+        messages: Its own pieces; those that are downloaded are added.
+        timing: The waits.
+    """
+
+    def __init__(self, member: Member, parent: Record, own: Offer, messages: Messages, timing: Timing) -> None:
+        self.member, self.client, self.options = member, member.client, member.options
+        self.parent, self.own, self.step, self.messages, self.timing = parent, own, own.step, messages, timing
+        self.pieces = member.layout.pieces(self.step)
+        self.expected = closing.expected(parent)
+        self._offered = {own.site}
+        self._left: set[int] = set()
+        self._late: list[str] = []
+        self._earlier: Record | None = None
+        self._checks: dict[tuple[str, int], asyncio.Future[Offer]] = {}
+        self._downloads = asyncio.Semaphore(DOWNLOADS)
+
+    async def record(self, uploaded: asyncio.Future[None]) -> Record:
+        """Return the record of the round. This site proposes one only after its offer is ``uploaded``."""
+        tasks: list[asyncio.Future[Record]] = [asyncio.ensure_future(self._wait(uploaded))]
+        if self.member.decides:
+            tasks.append(asyncio.ensure_future(self._close(uploaded)))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            record = next(task for task in tasks if task in done).result()
+            for offer in record.counted if not record.means else ():  # downloads that have begun are not repeated
+                if (offer.site, offer.step) in self._checks:
+                    await self._checks[offer.site, offer.step]
+            return record
+        finally:
+            for task in (*tasks, *self._checks.values()):
+                task.cancel()
+
+    async def _wait(self, uploaded: asyncio.Future[None]) -> Record:
+        wait = Reminder(self.client.warn, max(30.0, self.timing.round + 2 * self.timing.grace))
+        since = now()
+        while (record := await read_record(self.client, self.step)) is None:
+            wait.remind(self._missing() if uploaded.done() else f"its upload for step {self.step}")
+            if uploaded.done():
+                uploaded.result()
+                await asyncio.sleep(self.timing.pause(now() - since))
+            else:
+                await asyncio.wait([uploaded], timeout=max(5.0, self.timing.pause(wait.waited)))
+                since = now()
+        return record
+
+    def _missing(self) -> str:
+        if not self.member.decides:
+            return f"the closer {self.options.closer!r} to close the round of step {self.step}"
+        count = len(set(map(number_of, self._offered)))
+        return f"the round of step {self.step}: it has seen {count} of the offers, min_sites={self.options.min_sites}"
+
+    async def _close(self, uploaded: asyncio.Future[None]) -> Record:
+        await asyncio.shield(uploaded)
+        timing, named = self.timing, self.options.closer is not None
+        early = (self.step - self.own.reached) * self.own.step_seconds
+        if not self.parent.offers and self.parent.step == self.member.start:
+            self.expected = dict.fromkeys(await registered(self.client), 1.0)
+        order = closing.order(self.step, frozenset(self.expected))
+        turn = 0.0 if named else timing.turn * closing.turns(order.get(self.member.number, len(order)))
+        eager = len(self.expected) <= FEW and not self._means(len(self.expected))
+        if not eager:
+            await asyncio.sleep(turn)
+        quorum, began, due = Quorum(self.options, timing, now() + early), now(), math.inf
+        await self._find_late()
+        while now() < due:
+            await self._list()
+            for site, step in self._candidates() if eager else ():
+                self._check(site, step, whole=True)
+            waits_for = {number: samples for number, samples in self.expected.items() if number not in self._left}
+            if due == math.inf and quorum.met(waits_for, set(map(number_of, self._offered)), now()):
+                due = now() + turn
+            await asyncio.sleep(max(0.0, min(timing.pause(now() - began), timing.turn, due - now())))
+        if now() - began > timing.turn:
+            await self._find_late()
+        return await self._propose()
+
+    async def _list(self) -> None:
+        names = await self.client.names(at("offers", self.step))
+        self._offered |= {name for name in names if name not in self._offered and SITE.fullmatch(name)}
+        goodbyes = [name.removesuffix(LEFT) for name in names if name.endswith(LEFT)]
+        self._left |= {number_of(site) for site in goodbyes if SITE.fullmatch(site)}
+
+    async def _find_late(self) -> None:
+        """Find the offers that missed the last round of these tensors, and expect the sites that missed the last of all."""
+        layout = self.member.layout
+        earlier = self.step - layout.period
+        usual = min(self.expected.values(), default=1.0)
+        for step in sorted({self.parent.step, earlier}):
+            if step <= self.member.start:
+                continue
+            record = self.parent if step == self.parent.step else await read_record(self.client, step)
+            if record is None:
+                continue
+            names = await self.client.names(at("offers", step))
+            missed = [name for name in names if name not in record.on_time and SITE.fullmatch(name)]
+            if step == self.parent.step:
+                left = {name.removesuffix(LEFT) for name in names if name.endswith(LEFT)}
+                self.expected = {number_of(site): usual for site in missed if site not in left} | self.expected
+            if step == earlier and not layout.robust:  # robust rules have no weights, so a site would get two votes
+                counted = {offer.number for offer in record.on_time.values() if offer.weight}
+                self._late, self._earlier = [site for site in missed if number_of(site) not in counted], record
+
+    def _candidates(self) -> list[tuple[str, int]]:
+        earlier = self.step - self.member.layout.period
+        return [*((site, self.step) for site in sorted(self._offered)), *((site, earlier) for site in self._late)]
+
+    def _means(self, sites: int) -> bool:
+        averaging = self.options.averaging if self.options.closer is None else "all"
+        sizes = sum(piece.nbytes for piece in self.pieces), sum(piece.mean_bytes for piece in self.pieces)
+        return closing.uses_means(averaging, sites, len(self.pieces), *sizes)
+
+    def _check(self, site: str, step: int, whole: bool) -> asyncio.Future[Offer]:
+        if (site, step) not in self._checks:
+            self._checks[site, step] = asyncio.ensure_future(self._checked(site, step, whole))
+        return self._checks[site, step]
+
+    async def _checked(self, site: str, step: int, whole: bool) -> Offer:
+        """Read an offer, with ``whole`` also its pieces. Return it with the norm that they have, or with its problem."""
+        offer = Offer(site, str(number_of(site)), step)
+        whole = whole and (site, step) not in self.messages  # this site's own pieces are not downloaded
+
+        async def read() -> Offer | None:
+            nonlocal offer
+            try:
+                offer = Offer.parse(await self.client.read(at("offers", step, site)) or b"", site, step)
+                parent = self.parent.digest if step == self.step or self._earlier is None else self._earlier.parent
+                if offer.parent != parent:
+                    return replace(offer, problem=log.OTHER_HISTORY)
+                return await self._measured(offer) if whole and offer.samples and not offer.problem else offer
+            except DamagedError:
+                return None
+
+        # In a synchronized folder the files of an offer appear in any order, and grow.
+        patience = self.timing.grace if self.options.closer is not None else 0.0
+        return await polled(self.client, read, f"the offer of {site}", patience) or replace(offer, problem=log.DAMAGED)
+
+    async def _measured(self, offer: Offer) -> Offer:
+        messages: dict[int, Tensor] = {}
+        squares: dict[int, float] = {}
+
+        async def read(piece: Piece) -> None:
+            async with self._downloads:
+                message = messages[piece.number] = await self.member.message(offer, piece)
+            squares[piece.number] = await asyncio.to_thread(anchors.measured, piece, message, offer.step)
+
+        await each(read, self.pieces, min(DOWNLOADS, len(self.pieces)))
+        norm = math.sqrt(sum(squares[number] for number in sorted(squares)))
+        if not norm < 1e100:
+            return replace(offer, problem=log.NOT_FINITE)
+        self.messages[offer.site, offer.step] = messages
+        return replace(offer, norm=norm)
+
+    async def _propose(self) -> Record:
+        candidates = self._candidates()
+        means = self._means(len(candidates))
+        offers: list[Offer] = []
+
+        async def check(candidate: tuple[str, int]) -> None:
+            offers.append(await self._check(*candidate, whole=not means))
+
+        await each(check, candidates, min(OFFERS_AT_ONCE, len(candidates)))
+        stop, parent, found = await asyncio.gather(
+            self.client.names(log.STOP), read_record(self.client, self.parent.step), read_record(self.client, self.step)
+        )
+        if parent is None or parent.digest != self.parent.digest:
+            raise ForkError(self.client.store.url, self.parent.step)
+        if found is not None:
+            return found
+        content = self._proposal(offers, means, await self._sealed(stop)).encode()
+        return parse_record(await self.member.decide(at("rounds", self.step), content))
+
+    async def _sealed(self, requests: Sequence[str]) -> bool:
+        """Return whether one of the requests to stop is whole, which with a secret means that its writer knows it."""
+        for name in requests:
+            try:
+                if await self.client.read(f"{log.STOP}/{name}") is not None:
+                    return True
+            except DamagedError:
+                continue
+        return False
+
+    def _proposal(self, offers: Sequence[Offer], means: bool, stopped: bool) -> Record:
+        layout, parent = self.member.layout, self.parent
+        on_time = [offer for offer in offers if offer.step == self.step]
+        late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
+        listed = closing.weighed([*on_time, *late], self.step, layout.period)
+        counted = [offer for offer in listed if offer.weight]
+        present = [offer for offer in counted if offer.step == self.step]
+        sizes = [piece.mean_bytes if means else piece.nbytes * len(counted) for piece in self.pieces]
+        rounds, nbytes = parent.tail_rounds + 1, parent.tail_bytes + sum(sizes)
+        last = stopped or all(
+            offer.done for offer in on_time if offer.problem != log.DAMAGED or offer.site == self.own.site
+        )
+        due = last or (rounds >= closing.SNAPSHOT_ROUNDS and nbytes >= layout.snapshot_bytes)
+        writer = max(present or [self.own], key=lambda offer: offer.upload)
+        return Record(
+            step=self.step,
+            parent=parent.digest,
+            offers=listed,
+            reached=max(parent.reached, self.own.reached, *(offer.reached for offer in counted)),
+            step_seconds=closing.fastest(present),
+            fingerprint=closing.common_fingerprint(on_time, len(self.own.fingerprint)),
+            means=means and bool(counted),
+            snapshot=writer.site if due else "",
+            tail_rounds=0 if due else rounds,
+            tail_bytes=0 if due else nbytes,
+            last=last,
+            stopped=stopped,
+            time=round(time.time(), 1),
+        )

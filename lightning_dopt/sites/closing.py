@@ -1,0 +1,171 @@
+"""The rules of a closer: when a round may close, which offers count, and with which weights. No communication."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from statistics import median
+
+from lightning_dopt.sites.log import OUTSIZED, SAME_NAME, Offer, Record
+from lightning_dopt.sites.options import Averaging, Options
+
+LATE_WEIGHT = 0.5
+NORM_LIMIT = 3.0
+"""Largest norm of a change, in medians."""
+SAMPLES_LIMIT = 10.0
+"""Most samples that a site is credited with, in medians."""
+SPEED_LIMIT = 10.0
+"""Highest speed that sets the pace, in medians."""
+MAJORITY = 3
+"""Sites from which on a median says more than one of them."""
+SNAPSHOT_ROUNDS = 10
+"""Fewest rounds between two snapshots."""
+UPLOAD_COST = 4.0
+"""Time of a byte uploaded, in bytes downloaded."""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The waits of a site in one round, in seconds. They follow the length of a round; only speed depends on them."""
+
+    round: float
+    grace: float
+    turn: float
+    """From one closer to the next."""
+    poll: float
+    """Shortest time between two looks."""
+
+    @classmethod
+    def of(cls, seconds: float, sites: int, grace: float | None) -> Timing:
+        """Return the waits for rounds with ``seconds`` of training."""
+        crowd = max(1.0, sites / 40)
+        poll = min(max(seconds / 100, 0.05), 0.2) * crowd
+        turn = min(max(seconds / 20, 0.25), 3.0) + 2 * poll
+        return cls(seconds, max(seconds / 4, 1.0) if grace is None else grace, turn, poll)
+
+    def pause(self, waited: float) -> float:
+        """Return the time until the next look, which grows with the time waited."""
+        return min(max(self.poll, waited / 4), max(5.0, 2 * self.poll))
+
+
+@lru_cache(maxsize=4)
+def order(step: int, numbers: frozenset[int]) -> dict[int, int]:
+    """Return the place of each site in a round, from 0. All sites compute the same, and it changes with the step."""
+    ordered = sorted(numbers, key=lambda number: hashlib.sha256(b"%d/%d" % (step, number)).digest())
+    return {number: place for place, number in enumerate(ordered)}
+
+
+def turns(place: int) -> float:
+    """Return how many turns the site at a place waits. It grows slowly in the end, for the few survivors of many sites."""
+    return min(place, 8 * math.log2(place + 1))
+
+
+def expected(record: Record) -> dict[int, float]:
+    """Return the samples of the sites that the round after a record waits for, by number."""
+    done = {offer.number for offer in record.offers if offer.done}
+    staying = [offer for offer in record.offers if offer.number not in done]
+    limit = _samples_limit([offer.samples for offer in staying if offer.samples])
+    return {offer.number: max(min(offer.samples, limit), 1.0) for offer in staying}
+
+
+class Quorum:
+    """Tells when a round may close: when all expected sites have offered, ``grace`` after a quorum, or a round later.
+
+    Args:
+        options: Of this site.
+        timing: Of this round.
+        begins: When the other sites are due: now, unless this site has offered early.
+    """
+
+    def __init__(self, options: Options, timing: Timing, begins: float) -> None:
+        self.options, self.timing, self.begins = options, timing, begins
+        self._reached: float | None = None
+
+    def met(self, waits_for: Mapping[int, float], offered: Collection[int], now: float) -> bool:
+        """Return whether it may close, given the expected samples by site, and the sites that have offered."""
+        if len(offered) < self.options.min_sites:
+            return False
+        present = [samples for number, samples in waits_for.items() if number in offered]
+        if len(present) == len(waits_for):
+            return True
+        if self._reached is None and sum(present) >= self.options.quorum * sum(waits_for.values()):
+            self._reached = max(now, self.begins)
+        since = self._reached if self._reached is not None else self.begins + self.timing.round
+        return now >= since + self.timing.grace
+
+
+def outsized(norms: Sequence[float], steps: Sequence[int]) -> list[bool]:
+    """Return which changes are larger than :data:`NORM_LIMIT` times the median.
+
+    A change of more steps may be larger in proportion. One of fewer steps need not be smaller: norms grow slower than that.
+    """
+    if len(norms) < MAJORITY:
+        return [False] * len(norms)
+    pairs = list(zip(norms, steps, strict=True))
+    usual = {own: median(norm * max(1.0, own / max(count, 1)) for norm, count in pairs) for own in set(steps)}
+    return [norm > NORM_LIMIT * usual[count] > 0 for norm, count in pairs]
+
+
+def weighed(offers: Iterable[Offer], step: int, period: int) -> tuple[Offer, ...]:
+    """Return offers as the record of a round lists them: in order, each with a weight or a problem."""
+    ordered = sorted(offers, key=lambda offer: (offer.number, offer.step, offer.site))
+    seen: set[tuple[int, int]] = set()
+    good: list[Offer] = []
+    problems: dict[tuple[str, int], str] = {}
+    for offer in ordered:
+        if offer.samples and not offer.problem:
+            if (offer.number, offer.step) in seen:
+                problems[offer.site, offer.step] = SAME_NAME
+            else:
+                seen.add((offer.number, offer.step))
+                good.append(offer)
+    if len({offer.number for offer in good}) >= MAJORITY:
+        large = outsized([offer.norm for offer in good], [min(offer.steps, period) for offer in good])
+        problems |= {(offer.site, offer.step): OUTSIZED for offer, bad in zip(good, large, strict=True) if bad}
+        good = [offer for offer, bad in zip(good, large, strict=True) if not bad]
+    limit = _samples_limit([offer.samples for offer in good])
+    shares = {(o.site, o.step): min(o.samples, limit) * (1.0 if o.step == step else LATE_WEIGHT) for o in good}
+    total = sum(shares.values()) or 1.0
+    return tuple(
+        replace(
+            offer,
+            weight=shares.get((offer.site, offer.step), 0.0) / total,
+            problem=problems.get((offer.site, offer.step), offer.problem),
+            parent="",
+            fingerprint=(),
+        )
+        for offer in ordered
+    )
+
+
+def _samples_limit(samples: Sequence[float]) -> float:
+    return SAMPLES_LIMIT * median(samples) if len(samples) >= MAJORITY else math.inf
+
+
+def fastest(offers: Iterable[Offer]) -> float:
+    """Return the seconds per step that set the pace; 0 if no site has measured them."""
+    seconds = [offer.step_seconds for offer in offers if offer.weight and offer.step_seconds]
+    if len(seconds) < MAJORITY:
+        return min(seconds, default=0.0)
+    return max(min(seconds), median(seconds) / SPEED_LIMIT)
+
+
+def common_fingerprint(offers: Iterable[Offer], length: int) -> tuple[float, ...]:
+    """Return the median of each value. A site with spoiled anchors then differs from it, even if it is the closer."""
+    rows = [offer.fingerprint for offer in offers if len(offer.fingerprint) == length and not offer.problem]
+    return tuple(float(f"{median(column):.8g}") for column in zip(*rows, strict=True))
+
+
+def uses_means(averaging: Averaging, sites: int, pieces: int, message_bytes: float, mean_bytes: float) -> bool:
+    """Return whether sites read means of pieces, because that takes less time than reading all offers."""
+    if averaging != "auto":
+        return averaging == "pieces"
+    share = math.ceil(pieces / max(sites, 1)) / max(pieces, 1)
+    everything = (sites - 1) * message_bytes
+    by_pieces = share * (sites * message_bytes + UPLOAD_COST * mean_bytes) + mean_bytes
+    if sites > 32:  # also with one small piece, since all others then save their requests
+        return everything > 2 * mean_bytes
+    return everything > 1.25 * by_pieces + 4e6  # the second hop takes as long as a few megabytes

@@ -1,0 +1,196 @@
+"""The way into a run: create it or check that this site fits it, and claim a number."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import secrets
+import zlib
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import Any, TypeVar
+
+from lightning_dopt._identity import difference, identity
+from lightning_dopt.plan import Plan
+from lightning_dopt.sites.client import Client, now
+from lightning_dopt.sites.log import MODEL, RUN, open_run, run_object, to_json
+from lightning_dopt.sites.options import OWNER, Options
+from lightning_dopt.sites.stores import NoCreateError, Store
+
+T = TypeVar("T")
+
+FIRST_CONTACT = 20.0
+"""Seconds for which the first request is repeated: a wrong address should not take the whole timeout."""
+
+
+class Reminder:
+    """Says what a site waits for, after half a minute and then less and less frequently."""
+
+    def __init__(self, warn: Callable[[str], None], first: float = 30.0) -> None:
+        self.warn, self.began, self._next = warn, now(), first
+
+    @property
+    def waited(self) -> float:
+        """Seconds since the wait began."""
+        return now() - self.began
+
+    def remind(self, what: str) -> None:
+        """Warn, if it is time to."""
+        if self.waited >= self._next:
+            self._next = self.waited + min(self.waited, 1800.0)
+            self.warn(f"has waited {self.waited:.0f} s for {what}")
+
+
+async def polled(client: Client, look: Callable[[], Awaitable[T | None]], what: str, seconds: float) -> T | None:
+    """Look until there is a result, or until ``seconds`` have passed."""
+    wait = Reminder(client.warn)
+    while (found := await look()) is None and wait.waited < seconds:
+        wait.remind(what)
+        await asyncio.sleep(min(max(wait.waited / 8, 0.02), 5.0))
+    return found
+
+
+@dataclass
+class Entry:
+    """A site that has entered a run, before it has a model."""
+
+    client: Client
+    options: Options
+    number: int
+    token: str
+    """The random part of its name in this start."""
+
+    @property
+    def decides(self) -> bool:
+        """Whether it may write the objects that all sites must agree on."""
+        return self.options.closer in (None, self.options.name)
+
+    async def decide(self, key: str, content: bytes) -> bytes:
+        """Propose such an object, and return the one that counts. A named closer is its only writer."""
+        if self.options.closer is None:
+            return await self.client.decide(key, content)
+        await self.client.write(key, content)
+        return content
+
+
+async def enter(
+    store: Store, options: Options, plan: Plan, warn: Callable[[str], None], token: str | None = None
+) -> Entry:
+    """Create the run if there is none, check that it has this plan, and claim a number.
+
+    Args:
+        store: Of the run.
+        options: Of this site.
+        plan: It has passed ``check_plan``.
+        warn: Called with a line.
+        token: Eight hexadecimal digits for this start; ``None`` draws them.
+
+    Raises:
+        ValueError: the run has another secret, plan or option, or the store cannot hold one.
+    """
+    client = Client(store, min(options.timeout, FIRST_CONTACT), lambda line: warn(f"site {options.name}: {line}"))
+    entry = Entry(client, options, -1, token or secrets.token_hex(4))
+    client.jitter.seed(entry.token)
+    run = await open_run(client, options.secret)
+    client.timeout = options.timeout
+    own = {"plan": identity(plan), "plan_text": repr(plan), "shares": options.shares, "closer": options.closer}
+    if options.closer is None and (run is None or run["closer"] is None):
+        await _probe(client, entry.token)
+    if run is None and entry.decides:
+        await _refuse_foreign_files(client)
+        await entry.decide(RUN, run_object(own, options.secret, os.urandom(16)))
+    while run is None:
+        what = f"the closer {options.closer!r} to create the run"
+        run = await polled(client, lambda: open_run(client, options.secret), what, math.inf)
+    if place := difference(run["plan"], plan, "plan"):
+        raise ValueError(
+            f"{store.url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}"
+        )
+    for option in ("shares", "closer"):
+        if run[option] != own[option]:
+            raise ValueError(f"{OWNER}({option}={own[option]!r}): the run at {store.url} has {option}={run[option]!r}")
+    entry.number = await _claim_number(client, options)
+    if options.shares is not None and entry.number >= options.shares:
+        client.warn(
+            f"all {options.shares} shares have been claimed; it reads share {entry.number % options.shares} as well"
+        )
+    return entry
+
+
+async def agree_on_model(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the description of the run's model, which is this site's if it is the first.
+
+    Raises:
+        ValueError: this site has another model.
+    """
+    client, url = entry.client, entry.client.store.url
+    content = await client.read_whole(MODEL)
+    if content is None and entry.decides:
+        content = await entry.decide(MODEL, to_json(own))
+    while content is None:
+        content = await polled(client, lambda: client.read_whole(MODEL), "the closer to start training", math.inf)
+    run: dict[str, Any] = json.loads(content)
+    for name in {**run["shapes"], **own["shapes"]}:
+        theirs, mine = (side["shapes"].get(name, "not trained") for side in (run, own))
+        if theirs != mine:
+            raise ValueError(f"{url}: the run has another model: {name!r} is {theirs} there and {mine} here")
+    if run["frozen"] != own["frozen"]:
+        raise ValueError(
+            f"{url}: the run has other frozen weights, which sites do not exchange; load the same ones, or use the same seed"
+        )
+    if any(run[part] != own[part] for part in ("dtype", "fragments", "pieces")):
+        raise ValueError(
+            f"{url}: the run's messages have another layout ({run['dtype']} there, {own['dtype']} here); use the same precision, "
+            "order of parameters and release"
+        )
+    return run
+
+
+async def _probe(client: Client, token: str) -> None:
+    key = f"probes/{token}"
+    try:
+        await client.decide(key, b"1")
+        works = await client.decide(key, b"2") == b"1"
+    except NoCreateError:
+        works = False
+    await client.delete([key])
+    if not works:
+        raise ValueError(
+            f"{client.store.url} cannot create an object only if it is absent, so sites cannot agree on rounds; let one decide: "
+            f"{OWNER}(closer=NAME) at all sites"
+        )
+
+
+async def _refuse_foreign_files(client: Client) -> None:
+    """Old objects are deleted by their names, and records of another run would be taken for this one's."""
+    for folder in ("rounds", "snapshots", "parts", "means", "offers", "data"):
+        if await client.names(folder) and await client.read_whole(RUN) is None:
+            raise ValueError(f"{client.store.url} has files in {folder}/, but no run; take an empty folder or path")
+
+
+async def _claim_number(client: Client, options: Options) -> int:
+    """Return the number of this site's name, which gives its seeds and its share. A new name claims a free one."""
+    name, own = options.name, to_json(options.name)
+    if options.closer is not None:
+        number = int(name) % 2**31 if name.isdecimal() else zlib.crc32(own) >> 1
+        await client.write(f"sites/{number}", own)
+        return number
+    known = await client.read_whole(f"names/{name}")
+    if known is not None:
+        return int(known)
+    for lost in count():
+        taken = set(await registered(client))
+        # After repeated collisions many sites start together; they spread over more numbers, but leave no share unused.
+        free = list(islice((number for number in count() if number not in taken), 2 ** max(0, lost - 2)))
+        number = client.jitter.choice([number for number in free if number < (options.shares or 0)] or free)
+        if await client.decide(f"sites/{number}", own) == own:
+            break
+    return int(await client.decide(f"names/{name}", b"%d" % number))
+
+
+async def registered(client: Client) -> list[int]:
+    """List the numbers that sites have claimed."""
+    return [int(name) for name in await client.names("sites") if name.isdecimal()]

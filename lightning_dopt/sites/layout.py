@@ -1,0 +1,268 @@
+"""Which tensors a round sends, in which pieces. It follows from plan, names and shapes, so it is the same at all sites."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._random import key
+from lightning_dopt.apply import Blocking, Rebase
+from lightning_dopt.combine.robust import Robust
+from lightning_dopt.compress import Identity, Int8
+from lightning_dopt.compress.base import Compressor
+from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.compress.packing import Packing
+from lightning_dopt.elastic.plans import check_elastic
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.schedules import Every
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.slots import Field
+
+PIECES = 48
+"""Pieces of a message of medium size: so many sites can share the work of averaging it."""
+SMALLEST, LARGEST = 1 << 18, 1 << 23
+"""Bytes of a piece. Small ones waste requests; large ones time out on slow links."""
+BLOCK = 4096
+"""Pieces begin at multiples of this, so that codecs with blocks give the same values as for the whole message."""
+_MEANS = Int8(stochastic=True)
+
+Shapes = Mapping[str, Sequence[int]]
+
+
+def check_plan(plan: Plan) -> None:
+    """Check that sites can follow a plan.
+
+    Raises:
+        ValueError: they cannot; the message names an alternative.
+    """
+    check_elastic(plan, OWNER, robust=True)
+    for sync in plan:
+        parts = as_compressor(sync.codec)[0].parts([(1024, 1024), (1024,)])
+        if any(codec.sums_per_message > 1 for codec, _ in parts):
+            raise ValueError(
+                f"{OWNER}(plan=...): Sync(codec={sync.codec!r}) needs several sums over all sites for one message, which a store "
+                "cannot form; use Int8(), Int4() or TopK(...)"
+            )
+        if sync.apply.order != "atc":
+            raise ValueError(f"{OWNER}(plan=...): Sync(apply={sync.apply!r}): rounds follow a step; use order='atc'")
+
+
+@dataclass(frozen=True)
+class Piece:
+    """A range of a fragment's elements that is encoded, stored and averaged on its own."""
+
+    number: int
+    """Among the pieces of all fragments."""
+    fragment: Fragment
+    start: int
+    stop: int
+    packing: Packing | None
+    """``None`` if the elements are sent as they are."""
+
+    @property
+    def nbytes(self) -> int:
+        """Length of a message."""
+        return self.packing.nbytes if self.packing is not None else self._dense_bytes
+
+    @property
+    def mean_bytes(self) -> int:
+        """Length of a mean."""
+        return self._mean_packing.nbytes if self._mean_packing is not None else self._dense_bytes
+
+    @property
+    def _dense_bytes(self) -> int:
+        return (self.stop - self.start) * self.fragment.dtype.itemsize
+
+    @cached_property
+    def _mean_packing(self) -> Packing | None:
+        """Means of exact messages stay exact; others take unbiased 8 bits."""
+        return None if self.packing is None else Packing([(_MEANS, [0])], [(self.stop - self.start,)])
+
+    def seed(self, step: int) -> int:
+        """Return the seed of the messages for a round; the first piece has that of the engine's lane."""
+        seed = key(self.fragment.seed, step)
+        return key(seed, self.start) if self.start else seed
+
+    def zeros(self) -> Tensor:
+        """Return a vector for its elements."""
+        return torch.zeros(self.stop - self.start, dtype=self.fragment.dtype, device="cpu")
+
+    def encode(self, values: Tensor, step: int, site: int, mean: bool = False) -> Tensor:
+        """Return the message of the site with this number, or a mean."""
+        packing, seed = self._mean_packing if mean else self.packing, self.seed(step)
+        if packing is None:
+            return values.clone().view(torch.uint8)
+        return packing.encode(values, seed, key(seed, site, 1) if mean else key(seed, site))
+
+    def decode_add(self, message: Tensor, step: int, out: Tensor, weight: float, mean: bool = False) -> None:
+        """Add ``weight`` times a message or a mean to ``out``."""
+        packing = self._mean_packing if mean else self.packing
+        if packing is None:
+            out.add_(message.view(out.dtype), alpha=weight)
+        else:
+            packing.decode_add(message, out, weight, self.seed(step))
+
+
+class Fragment:
+    """The tensors of one sync as one vector, in the order of the engine's lane.
+
+    Args:
+        sync: How they are sent.
+        shapes: Of the tensors, by name.
+        dtype: Of anchors and messages.
+        seed: Of random codecs.
+    """
+
+    def __init__(self, sync: Sync, shapes: Shapes, dtype: torch.dtype, seed: int) -> None:
+        self.sync, self.dtype, self.seed = sync, dtype, seed
+        self.buffers = sync.what.slot == "buffers"
+        self.merge = sync.apply.merge
+        self.fields: list[Field] = []
+        self.numel = 0
+        for name in sorted(shapes, key=lambda name: math.prod(shapes[name]) % 16 != 0):
+            self.fields.append(Field(name, self.numel, torch.Size(shapes[name])))
+            self.numel += self.fields[-1].numel
+        self.names = [field.name for field in self.fields]
+        self.pieces: list[Piece] = []
+
+    def cut(self, first: int, elements: int | None) -> None:
+        """Cut it into pieces, numbered from ``first``; ``elements`` sets their size."""
+        compressor, memory = as_compressor(self.sync.codec)
+        size = elements or self._piece_size(compressor)
+        parts = compressor.parts([field.shape for field in self.fields])
+        ranges: list[tuple[int, list[tuple[int, ...]]]] = []
+        if len(parts) == 1 and not parts[0][0].layerwise and self.numel > size:
+            compressor = parts[0][0]
+            ranges = [(start, [(min(size, self.numel - start),)]) for start in range(0, self.numel, size)]
+        else:  # the codec looks at single tensors
+            for field in self.fields:
+                if not ranges or field.offset + field.numel - ranges[-1][0] > size:
+                    ranges.append((field.offset, []))
+                ranges[-1][1].append(tuple(field.shape))
+        scale = memory.scale if memory is not None else None
+        for number, (start, shapes) in enumerate(ranges, first):
+            packing = None if compressor.exact else Packing(compressor.parts(shapes), shapes, scale)
+            self.pieces.append(Piece(number, self, start, start + sum(map(math.prod, shapes)), packing))
+
+    def _piece_size(self, compressor: Compressor) -> int:
+        shapes = [field.shape for field in self.fields]
+        whole = (
+            self.numel * self.dtype.itemsize if compressor.exact else Packing(compressor.parts(shapes), shapes).nbytes
+        )
+        wanted = min(max(whole / PIECES, SMALLEST), LARGEST) * self.numel / max(whole, 1)
+        return math.ceil(min(max(wanted, 1), LARGEST) / BLOCK) * BLOCK
+
+    def flatten(self, tensors: Mapping[str, Tensor]) -> Tensor:
+        """Return the vector of its tensors. Variances of BatchNorm become second moments, which can be averaged."""
+        flat = torch.empty(self.numel, dtype=self.dtype, device="cpu")
+        views = {field.name: field.of(flat).copy_(tensors[field.name]) for field in self.fields}
+        for variance, mean in self._moments:
+            views[variance].addcmul_(views[mean], views[mean])
+        return flat
+
+    def tensors(self, flat: Tensor) -> dict[str, Tensor]:
+        """Invert :meth:`flatten`; most tensors are views."""
+        views = {field.name: field.of(flat) for field in self.fields}
+        for variance, mean in self._moments:
+            views[variance] = views[variance].addcmul(views[mean], views[mean], value=-1.0).clamp_(min=0.0)
+        return views
+
+    @cached_property
+    def _moments(self) -> list[tuple[str, str]]:
+        pairs = [(name, name.removesuffix("var") + "mean") for name in self.names if name.endswith("running_var")]
+        return [pair for pair in pairs if self.buffers and pair[1] in self.names]
+
+
+class Layout:
+    """The fragments of a model under a plan, and the steps of their rounds.
+
+    Args:
+        plan: It has passed :func:`check_plan`.
+        parameters: Shapes of the trained parameters, by name.
+        buffers: Shapes of the buffers that are averaged, in the rounds of the first sync.
+        dtype: Of anchors and messages.
+        piece_elements: Size of the pieces; ``None`` chooses it by the length of the messages.
+
+    Raises:
+        ValueError: a parameter is in no sync, or in two.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        parameters: Shapes,
+        buffers: Shapes | None = None,
+        dtype: torch.dtype = torch.float32,
+        piece_elements: int | None = None,
+    ) -> None:
+        self.plan, self.dtype = plan, dtype
+        self.shapes = {name: list(shape) for name, shape in {**parameters, **(buffers or {})}.items()}
+        sizes = {name: math.prod(shape) for name, shape in parameters.items()}
+        chosen = [sync.what.select(sizes) for sync in plan]
+        _check_partition(sizes, chosen)
+        self.fragments = [
+            Fragment(sync, {name: parameters[name] for name in names}, dtype, key(plan.sync_seed(index), 0))
+            for index, (sync, names) in enumerate(zip(plan, chosen, strict=True))
+            if names
+        ]
+        first = self.fragments[0].sync
+        assert isinstance(first.when, Every)
+        self.period, self.delay = first.when.n, first.apply.delay
+        self.robust = any(isinstance(sync.combine, Robust) for sync in plan)
+        if buffers:
+            apply = Blocking(merge=Rebase()) if self.delay else Blocking()
+            sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine, apply=apply)
+            self.fragments.append(Fragment(sync, buffers, dtype, 0))
+        for fragment in self.fragments:
+            fragment.cut(sum(len(other.pieces) for other in self.fragments), piece_elements)
+
+    def due(self, step: int) -> list[Fragment]:
+        """Return the fragments of the round at a step."""
+        return [fragment for fragment in self.fragments if fragment.sync.when.due(step)]
+
+    def pieces(self, step: int) -> list[Piece]:
+        """Return the pieces of the round at a step."""
+        return [piece for fragment in self.due(step) for piece in fragment.pieces]
+
+    def after(self, step: int) -> int:
+        """Return the step of the first round after a step."""
+        step += 1
+        while not self.due(step):
+            step += 1
+        return step
+
+    @cached_property
+    def snapshot_bytes(self) -> int:
+        """Rough size of a snapshot: the anchors, and one tensor of outer state for each."""
+        copies = [(1 if f.sync.outer is None else 2) * f.numel for f in self.fragments]
+        return sum(copies) * self.dtype.itemsize
+
+    def describe(self) -> dict[str, Any]:
+        """Return what ``model.json`` says of it, as plain data."""
+        return {
+            "period": self.period,
+            "dtype": str(self.dtype).removeprefix("torch."),
+            "shapes": self.shapes,
+            "fragments": [{"names": f.names, "buffers": f.buffers} for f in self.fragments],
+            "pieces": [[p.stop - p.start, p.nbytes, p.mean_bytes] for f in self.fragments for p in f.pieces],
+        }
+
+
+def _check_partition(sizes: Mapping[str, int], chosen: Sequence[Sequence[str]]) -> None:
+    counts = dict.fromkeys(sizes, 0)
+    for name in (name for names in chosen for name in names):
+        counts[name] += 1
+    if not counts:
+        raise ValueError(f"{OWNER}: the module has no trainable parameters")
+    for name, count in counts.items():
+        if count != 1:
+            raise ValueError(
+                f"{OWNER}(plan=...): the parameter {name!r} is in {count} syncs, but the run has one anchor for each; select "
+                "it once, or freeze it"
+            )

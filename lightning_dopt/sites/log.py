@@ -1,0 +1,245 @@
+"""The objects of a run, and their keys. No object is ever changed.
+
+::
+
+    run.json                      format, salt, and the manifest: the plan, and options that all sites share
+    model.json                    shapes, pieces, hash of the frozen weights, the first step
+    sites/<number>                the name that has claimed this number
+    names/<name>                  its number, for a site that returns
+    data/<step>/<site>/<piece>    a piece of a site's change
+    offers/<step>/<site>          written after the pieces; <site>.left is a goodbye
+    rounds/<step>                 the record: which offers count, with which weights; never deleted
+    means/<step>/<piece>          the mean of a piece, if the record orders means
+    parts/<step>/<site>/...       anchors and outer optimizer states
+    snapshots/<step>/<site>       their index, written after the parts
+    constants/, constant-parts/   what an exported model needs besides the anchors
+    stop/<random>                 written by ``dopt stop``
+
+``<site>`` is the site's number and a random part for each start.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field, fields
+from functools import cached_property, lru_cache
+from typing import Any
+
+from .client import Checksum, Client, DamagedError, Seal
+
+FORMAT = 1
+RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
+SECRET = "DOPT_SECRET"
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
+SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
+
+
+class ForkError(RuntimeError):
+    """Sites have read different records for one round."""
+
+    def __init__(self, url: str, step: int) -> None:
+        super().__init__(
+            f"{url} has two histories at step {step}: it let two sites create one object, or the run was replaced; "
+            "start a new run, with closer=NAME on such a store"
+        )
+
+
+def at(kind: str, step: int, *more: object) -> str:
+    """Return the key or folder of a kind of objects at a step. Keys sort like their steps."""
+    return "/".join([kind, f"{step:010}", *map(str, more)])
+
+
+def step_of(name: str) -> int | None:
+    """Return the step with which a listed name begins; ``None`` for files of others, such as conflict copies."""
+    first = name.partition("/")[0]
+    return int(first) if len(first) == 10 and first.isdecimal() else None
+
+
+def number_of(site: str) -> int:
+    """Return the number of a site, which it keeps when it returns."""
+    return int(site.partition("-")[0])
+
+
+def to_json(value: Any) -> bytes:
+    """Encode plain data."""
+    return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
+
+
+@dataclass(frozen=True)
+class Offer:
+    """A site's contribution to a round. A record repeats it, with a weight or with the reason why it is left out."""
+
+    site: str
+    name: str
+    step: int
+    """Of the round."""
+    reached: int = 0
+    """The site's own step: less than ``step`` if its training has ended within the round."""
+    samples: float = 0.0
+    """Since the last round of these tensors; 0 means that the offer has no pieces."""
+    steps: int = 0
+    norm: float = 0.0
+    """Of the decoded change of the parameters."""
+    loss: float | None = None
+    step_seconds: float = 0.0
+    upload: float = 0.0
+    """Bytes per second."""
+    dropped: float = 0.0
+    """Samples of this start that no record has counted."""
+    done: bool = False
+    """Whether it is the site's last offer."""
+    parent: str = ""
+    """Hash of the record that the change builds on."""
+    fingerprint: tuple[float, ...] = ()
+    """Some values of the anchors before the round."""
+    problem: str = ""
+    """Why it is left out."""
+    weight: float = 0.0
+
+    @cached_property
+    def number(self) -> int:
+        """The site's number."""
+        return number_of(self.site)
+
+    def plain(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
+        return {f.name: getattr(self, f.name) for f in fields(self) if getattr(self, f.name) != f.default}
+
+    @classmethod
+    def parse(cls, content: bytes, site: str, step: int) -> Offer:
+        """Read an offer, which a faulty site may have written.
+
+        Raises:
+            DamagedError: it is none, or not that of this site and step.
+        """
+        try:
+            given = json.loads(content)
+            offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0})
+            counts = (offer.reached, offer.steps)
+            sizes = (*counts, offer.samples, offer.norm, offer.step_seconds, offer.upload, offer.dropped)
+            valid = (
+                (offer.site, offer.step, type(offer.step)) == (site, step, int)
+                and NAME.fullmatch(offer.name) is not None
+                and all(type(count) is int for count in counts)
+                and all(0 <= size < 1e100 for size in sizes)
+                and offer.reached <= step
+                and all(map(math.isfinite, (*offer.fingerprint, offer.loss if offer.loss is not None else 0.0)))
+                and (type(offer.done), type(offer.parent)) == (bool, str)
+                and offer.problem in ("", NOT_FINITE)
+            )
+        except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+            valid = False
+        if not valid:
+            raise DamagedError(f"{at('offers', step, site)} is no offer")
+        return offer
+
+
+DAMAGED, NOT_FINITE, OUTSIZED = "damaged", "not finite", "outsized"
+OTHER_HISTORY, SAME_NAME = "built on another history", "second offer of its name"
+
+
+@dataclass(frozen=True)
+class Record:
+    """The decision of a round. The first record of a run has no offers, and names the snapshot that it starts from."""
+
+    step: int
+    parent: str = ""
+    offers: tuple[Offer, ...] = ()
+    """In the order in which they are added."""
+    reached: int = 0
+    """The step up to which sites have trained."""
+    step_seconds: float = 0.0
+    """Of the fastest site, which sets the pace."""
+    fingerprint: tuple[float, ...] = ()
+    means: bool = False
+    """Whether sites read means of pieces instead of all offers."""
+    snapshot: str = ""
+    """The site that writes a snapshot after this round, if one is due."""
+    tail_rounds: int = 0
+    """Rounds since a snapshot was ordered."""
+    tail_bytes: int = 0
+    """Bytes to replay them."""
+    last: bool = False
+    """Whether all its sites have ended. One with a larger ``max_steps`` may continue the run."""
+    stopped: bool = False
+    """Whether ``dopt stop`` has ended the run."""
+    time: float = 0.0
+    """The closer's wall clock, only for ``dopt status``."""
+    digest: str = field(default="", compare=False)
+
+    @cached_property
+    def counted(self) -> list[Offer]:
+        """The offers with a weight."""
+        return [offer for offer in self.offers if offer.weight]
+
+    @cached_property
+    def on_time(self) -> dict[str, Offer]:
+        """The offers for this round itself, by site."""
+        return {offer.site: offer for offer in self.offers if offer.step == self.step}
+
+    def encode(self) -> bytes:
+        """Return the content of its object."""
+        values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
+        return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
+
+
+@lru_cache(maxsize=2)  # simulated sites share a process
+def parse_record(content: bytes) -> Record:
+    """Read a record."""
+    given = json.loads(content)
+    given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
+    given["fingerprint"] = tuple(given["fingerprint"])
+    return Record(**given, digest=hashlib.sha256(content).hexdigest())
+
+
+async def read_record(client: Client, step: int) -> Record | None:
+    """Return the record of a round; ``None`` while it is open."""
+    content = await client.read_whole(at("rounds", step))
+    return None if content is None else parse_record(content)
+
+
+def steps_in(names: Iterable[str]) -> list[int]:
+    """Return the distinct steps of listed names, in order."""
+    return sorted({step for step in map(step_of, names) if step is not None})
+
+
+def run_object(manifest: dict[str, Any], secret: str | None, salt: bytes) -> bytes:
+    """Return the content of ``run.json``. With a secret only format and salt can be read without it."""
+    if secret is None:
+        return to_json({"format": FORMAT, "manifest": manifest})
+    sealed = Seal(secret, salt).wrap(RUN, to_json(manifest))
+    return to_json({"format": FORMAT, "salt": salt.hex(), "sealed": base64.b64encode(sealed).decode()})
+
+
+async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
+    """Return the manifest of a run, and let the client use its seal; ``None`` if the store has no run.
+
+    Raises:
+        ValueError: the secret is wrong, missing or not expected, or the run is of a newer release.
+    """
+    client.envelope, url = Checksum(), client.store.url
+    content = await client.read_whole(RUN)
+    if content is None:
+        return None
+    run = json.loads(content)
+    if run["format"] != FORMAT:
+        raise ValueError(
+            f"{url}: the run has format {run['format']}, this release reads {FORMAT}; update lightning_dopt"
+        )
+    if "sealed" not in run:
+        if secret is not None:
+            raise ValueError(f"{url}: {SECRET} is set, but the run is not sealed; unset it, or start a new run")
+        return dict(run["manifest"])
+    if secret is None:
+        raise ValueError(f"{url}: the run is sealed; set {SECRET} to its secret")
+    seal = Seal(secret, bytes.fromhex(run["salt"]))
+    manifest = seal.unwrap(RUN, base64.b64decode(run["sealed"]))
+    if manifest is None:
+        raise ValueError(f"{url}: {SECRET} is not the secret of this run")
+    client.envelope = seal
+    return dict(json.loads(manifest))

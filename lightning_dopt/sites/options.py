@@ -1,0 +1,52 @@
+"""The options of a site."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal, get_args
+
+from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
+from lightning_dopt.sites.log import NAME
+
+Averaging = Literal["auto", "all", "pieces"]
+OWNER = "SiteStrategy"
+
+
+@dataclass(frozen=True)
+class Options:
+    """How a site takes part in a run; see :class:`~lightning_dopt.SiteStrategy`.
+
+    Raises:
+        ValueError: an option is out of range.
+    """
+
+    name: str
+    min_sites: int = 1
+    quorum: float = 0.5
+    grace: float | None = None
+    shares: int | None = None
+    closer: str | None = None
+    averaging: Averaging = "auto"
+    pace: bool = True
+    timeout: float = 1800.0
+    secret: str | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        for option, value in {"name": self.name, "closer": "a" if self.closer is None else self.closer}.items():
+            if not isinstance(value, str) or not NAME.fullmatch(value):
+                raise ValueError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")
+        check_int(OWNER, "min_sites", self.min_sites, 1)
+        check_float(OWNER, "quorum", self.quorum, 0.0, 1.0, open_low=True)
+        if self.grace is not None:
+            check_float(OWNER, "grace", self.grace, 0.0)
+        if self.shares is not None:
+            check_int(OWNER, "shares", self.shares, 1)
+        check_choice(OWNER, "averaging", self.averaging, get_args(Averaging))
+        check_flag(OWNER, "pace", self.pace)
+        if self.closer is not None and self.averaging == "pieces":
+            raise ValueError(f"{OWNER}(closer={self.closer!r}, averaging='pieces'): sites race for pieces; use 'all'")
+        if self.closer is not None and self.shares is not None and not self.name.isdecimal():
+            raise ValueError(
+                f"{OWNER}(closer={self.closer!r}, shares={self.shares}, name={self.name!r}): sites cannot claim shares on such a "
+                f"store; name them '0' to '{self.shares - 1}'"
+            )

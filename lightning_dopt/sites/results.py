@@ -1,0 +1,184 @@
+"""The combined change of a closed round: from all its offers, or from means of pieces that sites compute in turns."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from statistics import median
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.sites import anchors, closing, log, trees
+from lightning_dopt.sites.client import DamagedError, each
+from lightning_dopt.sites.closer import Member, Messages
+from lightning_dopt.sites.closing import Timing
+from lightning_dopt.sites.joining import Reminder
+from lightning_dopt.sites.layout import Fragment, Piece
+from lightning_dopt.sites.log import Offer, Record, at
+from lightning_dopt.sites.snapshots import DOWNLOADS
+
+
+class Result:
+    """Downloads and combines what a record names. All sites combine the same bytes in the same order.
+
+    Args:
+        member: This site.
+        record: Of the round.
+        messages: Those that this site has already.
+    """
+
+    def __init__(self, member: Member, record: Record, messages: Messages) -> None:
+        self.member, self.client, self.record, self.messages = member, member.client, record, messages
+        self.pieces = member.layout.pieces(record.step)
+        self.directions: dict[Fragment, Tensor] = {}
+        """The combined change of each fragment; none if no offer counts."""
+        self.left_out: dict[str, str] = {}
+        """The problems that the sites which averaged pieces have found, by site."""
+        self._missing = {piece.number: piece for piece in self.pieces}
+
+    async def collect(self) -> None:
+        """Fill :attr:`directions`. It can be called again after an error.
+
+        Raises:
+            DamagedError: an object is missing or damaged.
+        """
+        if not self.record.counted:
+            return
+        for fragment in self.member.layout.due(self.record.step) if not self.directions else ():
+            self.directions[fragment] = torch.zeros(fragment.numel, dtype=fragment.dtype, device="cpu")
+        if self.record.means:
+            await self._from_means()
+        else:
+            at_once = min(len(self.pieces), max(1, DOWNLOADS // len(self.record.counted)))
+            await each(self._from_offers, list(self._missing.values()), at_once)
+        self.messages.clear()
+
+    def _place(self, piece: Piece) -> Tensor:
+        return self.directions[piece.fragment][piece.start : piece.stop]
+
+    async def _message(self, offer: Offer, piece: Piece) -> Tensor:
+        known = self.messages.get((offer.site, offer.step))
+        return known[piece.number] if known else await self.member.message(offer, piece)
+
+    async def _from_offers(self, piece: Piece) -> None:
+        counted, found = self.record.counted, {}
+
+        async def read(index: int) -> None:
+            found[index] = await self._message(counted[index], piece)
+
+        await each(read, range(len(counted)), min(DOWNLOADS, len(counted)))
+        values = piece.zeros()  # a thread that outlives a cancelled call must not write to the result
+        await asyncio.to_thread(anchors.combine, piece, [(o, found[k]) for k, o in enumerate(counted)], values)
+        self._place(piece).copy_(values)
+        del self._missing[piece.number]
+
+    # ------------------------------------------------------------------ means
+
+    async def _from_means(self) -> None:
+        record = self.record
+        numbers = frozenset(o.number for o in record.counted if o.step == record.step) or frozenset([-1])
+        index = closing.order(record.step, numbers).get(self.member.number)
+        places = {
+            piece.number: len(numbers) if index is None else (index - k) % len(numbers)
+            for k, piece in enumerate(self.pieces)
+        }
+        timing = Timing.of(record.step_seconds * self.member.layout.period, len(numbers), None)
+        overdue, wait = self._slowest(len(numbers)) + timing.turn, Reminder(self.client.warn)
+        work: asyncio.Future[None] | None = None
+        try:
+            while True:
+                names = await self.client.names(at("means", record.step))
+                ready = [piece for number, piece in self._missing.items() if str(number) in names]
+                if 2 * len(names) >= len(self.pieces):  # the others should take about as long
+                    overdue = min(overdue, 1.2 * wait.waited + timing.turn)
+                if work is not None and work.done():
+                    work.result()
+                    work = None
+                mine = [p for n, p in self._missing.items() if wait.waited >= overdue * closing.turns(places[n])]
+                if work is None and (mine := [piece for piece in mine if piece not in ready]):
+                    work = asyncio.ensure_future(each(self._average, mine, 1))
+                await each(self._read_mean, ready, min(DOWNLOADS, len(ready)))
+                if not self._missing:
+                    return
+                if wait.waited > 2 * overdue:
+                    wait.remind(f"{len(self._missing)} means of step {record.step}")
+                    await self._refuse_deleted()
+                pause = timing.pause(wait.waited)
+                await (asyncio.sleep(pause) if work is None else asyncio.wait([work], timeout=pause))
+        finally:
+            if work is not None:
+                work.cancel()
+
+    def _slowest(self, sites: int) -> float:
+        """Estimate the seconds for a site to average its pieces, if it downloads no faster than sites upload."""
+        rate = median([offer.upload for offer in self.record.counted if offer.upload] or [1e6])
+        piece = max(self.pieces, key=lambda piece: piece.nbytes)
+        return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
+
+    async def _refuse_deleted(self) -> None:
+        """A site that has slept must not take deleted offers for damaged ones, nor wait for deleted means."""
+        steps = log.steps_in(await self.client.names("snapshots"))
+        if steps and steps[-1] >= self.record.step:
+            raise DamagedError(f"{self.client.store.url}: means of step {self.record.step} are deleted")
+
+    async def _average(self, piece: Piece) -> None:
+        """Create the mean of a piece, without bad messages. If two sites do, the first wins, and all read its bytes."""
+        if piece.number not in self._missing:
+            return
+        counted, step = self.record.counted, self.record.step
+        found: dict[int, tuple[Tensor, float]] = {}
+        problems: dict[int, str] = {}
+
+        async def read(index: int) -> None:
+            try:
+                message = await self._message(counted[index], piece)
+                square = await asyncio.to_thread(anchors.measured, piece, message, counted[index].step)
+            except DamagedError:
+                problems[index] = log.DAMAGED
+                return
+            if math.isfinite(square):
+                found[index] = message, math.sqrt(square)
+            else:
+                problems[index] = log.NOT_FINITE
+
+        await each(read, range(len(counted)), min(2 * DOWNLOADS, len(counted)))
+        if log.DAMAGED in problems.values():
+            await self._refuse_deleted()
+        problems |= dict.fromkeys(self._outsized(piece, {k: found[k][1] for k in sorted(found)}), log.OUTSIZED)
+        good = [(counted[k], found[k][0]) for k in sorted(found) if k not in problems]
+        left_out = {counted[k].site: problems[k] for k in sorted(problems)}
+
+        def mean() -> bytes:
+            values = piece.zeros()
+            if good:
+                anchors.combine(piece, good, values, 1.0 / sum(offer.weight for offer, _ in good) if problems else 1.0)
+            return trees.pack({"mean": piece.encode(values, step, self.member.number, mean=True), "left_out": left_out})
+
+        content = await self.client.decide(at("means", step, piece.number), await asyncio.to_thread(mean))
+        if log.DAMAGED in problems.values():  # deletion may have begun after the first look
+            await self._refuse_deleted()
+        self._use_mean(piece, content)
+
+    def _outsized(self, piece: Piece, norms: dict[int, float]) -> list[int]:
+        """Find the messages that are large for this piece, and larger than the norm in their offer suggests.
+
+        The closer has checked that norm. A site with data of its own may rightly change one piece more than others do.
+        """
+        counted, period = self.record.counted, self.member.layout.period
+        share = math.sqrt((piece.stop - piece.start) / sum(p.stop - p.start for p in self.pieces))
+        large = closing.outsized(list(norms.values()), [min(counted[k].steps, period) for k in norms])
+        limit = min(closing.NORM_LIMIT * share, 1.001)
+        return [k for k, bad in zip(norms, large, strict=True) if bad and norms[k] > limit * counted[k].norm]
+
+    async def _read_mean(self, piece: Piece) -> None:
+        content = await self.client.read(at("means", self.record.step, piece.number))
+        if content is not None:
+            self._use_mean(piece, content)
+
+    def _use_mean(self, piece: Piece, content: bytes) -> None:
+        if piece.number in self._missing:
+            mean = trees.unpack(content)
+            piece.decode_add(mean["mean"], self.record.step, self._place(piece), 1.0, mean=True)
+            self.left_out |= mean["left_out"]
+            del self._missing[piece.number]

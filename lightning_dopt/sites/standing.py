@@ -1,0 +1,94 @@
+"""What has become of a site's offers, and the warnings that follow from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from lightning_dopt.sites import log
+from lightning_dopt.sites.log import Offer
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.sites.results import Result
+
+MISSES = 3
+"""Offers in a row that are not counted before a site is told."""
+
+
+class Standing:
+    """Follows a site's offers through the records.
+
+    Args:
+        period: Steps from one round of a fragment to its next, in which a late offer still counts.
+        warn: Called with a line.
+    """
+
+    def __init__(self, period: int, warn: Callable[[str], None]) -> None:
+        self.period, self.warn = period, warn
+        self.counted = self.late = self.missed = 0
+        """Offers that were counted, those of them that were late, and the others."""
+        self.dropped = 0.0
+        """Samples of the missed offers."""
+        self._open: dict[int, Offer] = {}
+        self.not_finite = 0
+        """Offers in a row with weights that were not finite."""
+        self._in_a_row = self._twins = 0
+        self._first: Offer | None = None
+
+    def offered(self, offer: Offer) -> None:
+        """Note an offer.
+
+        Raises:
+            FloatingPointError: the site's weights have not been finite for several rounds.
+        """
+        self._first = self._first or offer
+        if offer.samples:
+            self._open[offer.step] = offer
+        self.not_finite = self.not_finite + 1 if offer.problem == log.NOT_FINITE else 0
+        if self.not_finite >= MISSES:
+            raise FloatingPointError(
+                f"site {offer.name}, step {offer.step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
+                "the run; check its data, precision and learning rate"
+            )
+
+    def settle(self, result: Result) -> None:
+        """Read a record.
+
+        Raises:
+            ValueError: another running site has the same name.
+        """
+        record, first = result.record, self._first
+        if first is None:
+            return
+        for offer in record.offers:
+            own = offer.site == first.site
+            problem = offer.problem or result.left_out.get(offer.site, "")
+            if problem:
+                whose = "its change" if own else f"the change of site {offer.name}"
+                part = "" if offer.problem else "a part of "
+                self.warn(f"step {offer.step}: {part}{whose} is left out: {problem}")
+            if own and offer.step in self._open:
+                self._close(offer.step, bool(offer.weight), offer.step < record.step)
+            elif not own and offer.number == first.number and offer.weight and offer.step > first.step:
+                self._twins += 1
+        for step in [step for step in self._open if step + self.period <= record.step]:
+            self._close(step, False, True)
+        if self._twins >= 2:
+            raise ValueError(
+                f"{OWNER}(name={first.name!r}): another running site has this name, and so the same data; give each its own name"
+            )
+
+    def _close(self, step: int, counted: bool, late: bool) -> None:
+        offer = self._open.pop(step)
+        if counted:
+            self.counted, self.late, self._in_a_row = self.counted + 1, self.late + late, 0
+        else:
+            self.drop(offer.samples, late)
+
+    def drop(self, samples: float, late: bool = True) -> None:
+        """Note work that no record counts."""
+        self.missed, self.dropped, self._in_a_row = self.missed + 1, self.dropped + samples, self._in_a_row + 1
+        if self._in_a_row >= MISSES and (self._in_a_row // MISSES).bit_count() == 1 and not self._in_a_row % MISSES:
+            advice = "its uploads come too late; the run needs a longer grace or smaller messages"
+            self.warn(
+                f"none of its last {self._in_a_row} changes was counted, {self.dropped:.0f} samples are lost: "
+                f"{advice if late else 'they were left out'}"
+            )

@@ -1,0 +1,253 @@
+"""Places that all sites can read and write: a folder, or a bucket of S3, Google Cloud Storage or Azure."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+SCHEMES = ("s3", "gs", "az")
+EXTRA = "pip install 'lightning_dopt[sites]'"
+
+
+class RefusedError(OSError):
+    """The store refuses a request, and would refuse it again. Other ``OSError``s are retried."""
+
+
+class NoCreateError(RefusedError):
+    """The store cannot create an object only if it is absent."""
+
+
+class Store(ABC):
+    """Objects by key. Keys are paths with ``/``; a reader sees an object whole or not at all."""
+
+    url: str
+
+    @abstractmethod
+    async def put(self, key: str, data: bytes) -> None:
+        """Write an object."""
+
+    @abstractmethod
+    async def create(self, key: str, data: bytes) -> bool:
+        """Write an object unless it exists. ``False`` means that it exists, perhaps from an earlier try of this call."""
+
+    @abstractmethod
+    async def get(self, key: str) -> bytes | None:
+        """Read an object; ``None`` if there is none."""
+
+    @abstractmethod
+    async def keys(self, folder: str) -> list[str]:
+        """List the keys below a folder, at any depth and in any order. The newest may be missing."""
+
+    @abstractmethod
+    async def delete(self, keys: Sequence[str]) -> None:
+        """Delete those of the objects that exist."""
+
+
+def check_url(url: object, owner: str) -> str:
+    """Return the address of a store as text.
+
+    Raises:
+        ValueError: it is neither a path nor the address of a bucket.
+    """
+    text = os.fspath(url) if isinstance(url, str | os.PathLike) else ""
+    scheme, found, rest = text.partition("://")
+    if not text or (found and (scheme not in (*SCHEMES, "file") or not rest.strip("/"))):
+        raise ValueError(f"{owner}(url={url!r}): must be a folder, or s3://, gs:// or az:// with a bucket and a path")
+    return text
+
+
+def open_store(url: str, options: Mapping[str, Any] | None = None) -> Store:
+    """Return the store at an address, without connecting to it. ``options`` are those of :class:`BucketStore`."""
+    if url.partition("://")[0] in SCHEMES and "://" in url:
+        return BucketStore(url, options or {})
+    return FolderStore(url.removeprefix("file://"))
+
+
+class FolderStore(Store):
+    """A folder, local or mounted. A file is written under a hidden name, flushed, and then linked or renamed."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.root = Path(path).expanduser().absolute()
+        self.url = str(path)
+
+    async def put(self, key: str, data: bytes) -> None:
+        """See :class:`Store`."""
+        await asyncio.to_thread(self._write, key, data, True)
+
+    async def create(self, key: str, data: bytes) -> bool:
+        """See :class:`Store`."""
+        return await asyncio.to_thread(self._write, key, data, False)
+
+    async def get(self, key: str) -> bytes | None:
+        """See :class:`Store`."""
+        try:
+            with self._refusals():
+                return await asyncio.to_thread((self.root / key).read_bytes)
+        except FileNotFoundError:
+            return None
+
+    async def keys(self, folder: str) -> list[str]:
+        """See :class:`Store`; includes the hidden files of writers that were killed, so that they are deleted."""
+        return await asyncio.to_thread(self._keys, folder)
+
+    async def delete(self, keys: Sequence[str]) -> None:
+        """See :class:`Store`."""
+        await asyncio.to_thread(self._delete, keys)
+
+    def _write(self, key: str, data: bytes, replace: bool) -> bool:
+        path = self.root / key
+        aside = path.with_name(f".{uuid.uuid4().hex}")
+        with self._refusals():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                with aside.open("wb") as file:
+                    file.write(data)
+                    file.flush()
+                    os.fsync(file.fileno())
+                if replace:
+                    os.replace(aside, path)
+                return replace or self._link(aside, path)
+            finally:
+                aside.unlink(missing_ok=True)
+
+    def _link(self, aside: Path, path: Path) -> bool:
+        try:
+            os.link(aside, path)
+        except FileExistsError:
+            return False
+        except OSError as error:
+            if error.errno in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
+                raise NoCreateError(f"{self.url}: the file system has no hard links") from error
+            raise
+        return True
+
+    def _keys(self, folder: str) -> list[str]:
+        walk = os.walk(self.root / folder)
+        return [Path(inner, name).relative_to(self.root).as_posix() for inner, _, names in walk for name in names]
+
+    def _delete(self, keys: Sequence[str]) -> None:
+        with self._refusals():
+            for key in keys:
+                (self.root / key).unlink(missing_ok=True)
+        folders = {folder for key in keys for folder in Path(key).parents if folder.parts}
+        for folder in sorted(folders, reverse=True):
+            with contextlib.suppress(OSError):  # not empty
+                (self.root / folder).rmdir()
+
+    @contextlib.contextmanager
+    def _refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EROFS, errno.ENOTDIR, errno.EEXIST):
+                raise RefusedError(f"{self.url}: {error.strerror}; take a folder that this user can write") from error
+            raise
+
+
+class BucketStore(Store):
+    """A path in a bucket, through ``obstore``.
+
+    Args:
+        url: ``s3://``, ``gs://`` or ``az://``, with bucket and path.
+        options: Configuration of ``obstore``, such as ``endpoint`` and ``region``. It also reads the provider's usual
+            environment variables.
+
+    Raises:
+        ImportError: ``obstore`` is not installed.
+        ValueError: it does not accept the address or an option.
+        RuntimeError: this process is a fork of one that has used a bucket.
+    """
+
+    _process: int | None = None
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        try:
+            from obstore import exceptions
+            from obstore.store import from_url
+        except ImportError as error:
+            raise ImportError(f"{url}: buckets need obstore: {EXTRA}") from error
+        if BucketStore._process not in (None, os.getpid()):  # requests would wait for threads that only the parent has
+            raise RuntimeError(
+                f"{url}: a fork of a process that has used a bucket cannot use one; use start_method='spawn'"
+            )
+        self.url, self._errors = url, exceptions
+        variables = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3", "AZURE_STORAGE_ENDPOINT")
+        endpoints = [*options.values(), *map(os.environ.get, variables)]
+        common = {"allow_http": any(str(value).startswith("http://") for value in endpoints)}
+        # The default limit of 30 s for a request would fail on slow links. A stalled upload cannot be told from a slow one.
+        reading = {**common, "timeout": timedelta(hours=1), "read_timeout": timedelta(minutes=1)}
+        writing = {**common, "timeout": timedelta(minutes=10)}
+        make: Any = from_url
+        try:
+            self._reader, self._writer = (
+                make(url, config=dict(options), client_options=client, retry_config={"max_retries": 0})
+                for client in (reading, writing)
+            )
+        except (exceptions.BaseError, ValueError, TypeError) as error:
+            raise ValueError(f"{url}, with the options {sorted(options)}: {_line(error)}") from error
+
+    async def put(self, key: str, data: bytes) -> None:
+        """See :class:`Store`."""
+        with self._translated():
+            await self._writer.put_async(key, data, use_multipart=False)
+
+    async def create(self, key: str, data: bytes) -> bool:
+        """See :class:`Store`."""
+        with self._translated():
+            try:
+                await self._writer.put_async(key, data, mode="create", use_multipart=False)
+            except (self._errors.AlreadyExistsError, self._errors.PreconditionError):
+                return False
+            except (self._errors.BaseError, NotImplementedError) as error:
+                if isinstance(error, NotImplementedError) or "501 Not Implemented" in str(error):
+                    raise NoCreateError(f"{self.url}: {_line(error)}") from error
+                raise
+        return True
+
+    async def get(self, key: str) -> bytes | None:
+        """See :class:`Store`."""
+        with self._translated():
+            try:
+                return bytes(await (await self._reader.get_async(key)).bytes_async())
+            except (FileNotFoundError, self._errors.NotFoundError):
+                return None
+
+    async def keys(self, folder: str) -> list[str]:
+        """See :class:`Store`."""
+        with self._translated():
+            return [entry["path"] for entry in await self._reader.list(folder).collect_async()]
+
+    async def delete(self, keys: Sequence[str]) -> None:
+        """See :class:`Store`."""
+        with self._translated():
+            try:
+                await self._writer.delete_async(list(keys))
+            except (FileNotFoundError, self._errors.NotFoundError):  # another site deletes as well
+                for key in keys if len(keys) > 1 else ():
+                    await self.delete([key])
+
+    @contextlib.contextmanager
+    def _translated(self) -> Iterator[None]:
+        BucketStore._process, errors = os.getpid(), self._errors
+        try:
+            yield
+        except (errors.PermissionDeniedError, errors.UnauthenticatedError) as error:
+            raise RefusedError(
+                f"{self.url}: access is denied; check the keys and the region ({_line(error)})"
+            ) from error
+        except (FileNotFoundError, errors.NotFoundError) as error:
+            raise RefusedError(f"{self.url}: there is no such bucket; create it first ({_line(error)})") from error
+        except errors.BaseError as error:
+            raise OSError(_line(error)) from error
+
+
+def _line(error: BaseException) -> str:
+    return (str(error).splitlines() or [type(error).__name__])[0][:300]

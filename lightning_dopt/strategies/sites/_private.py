@@ -1,0 +1,23 @@
+"""The private names of Lightning that sites need, each with its reason. Checked with Lightning 2.6; 2.4 has the same names."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def skip_steps(trainer: Any, steps: int) -> None:
+    """Move ``global_step`` and the step of loggers forward; both are read-only properties of the loops' counters."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        counts = loop.automatic_optimization.optim_progress.optimizer.step.total
+    else:
+        counts = loop.manual_optimization.optim_step_progress.total
+    counts.ready += steps
+    counts.completed += steps
+    loop._batches_that_stepped += steps
+
+
+def dump_weights(trainer: Any) -> dict[str, Any]:
+    """Return the checkpoint that ``save_checkpoint(weights_only=True)`` would write, which calls no hook of a callback."""
+    checkpoint: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=True)
+    return checkpoint

@@ -1,0 +1,49 @@
+"""What an exported model needs besides the anchors: its description, the names of its weights, and the untrained ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor
+
+from lightning_dopt._patch import patched
+from lightning_dopt.lightning import Trainer
+from lightning_dopt.sites import trees
+from lightning_dopt.strategies.sites import _private
+from lightning_dopt.strategies.sites.tensors import SiteTensors, whole
+
+EXPORT = "lightning_dopt.export"
+"""Entry of a checkpoint that describes its model."""
+
+
+def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
+    """Return it on rank 0, from a checkpoint as the module's own hook leaves it. Collective."""
+    module, present = trainer.lightning_module, tensors.present()
+    names = {id(present[name]): name for name in tensors.names}
+    plain = module.state_dict(keep_vars=True)
+    with patched(trainer.strategy, lightning_module_state_dict=plain.copy):
+        checkpoint = _private.dump_weights(trainer)
+    state, about = checkpoint["state_dict"], checkpoint.get(EXPORT)
+    aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
+    if not set(tensors.parameters) <= set(aliases.values()):  # the hook has converted weights, or left trained ones out
+        state = plain
+        aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
+    rest: dict[str, Any] = {}
+    adapters_only = about is not None and about.get("kind") == "peft"
+    for key, value in state.items():
+        if key not in aliases and not adapters_only:
+            gathered = whole(value) if isinstance(value, Tensor) else value
+            if tensors.leads:
+                rest[key] = gathered.cpu() if isinstance(gathered, Tensor) else gathered
+    if not tensors.leads:
+        return b""
+    kinds = {key: [name, list(state[key].shape), str(state[key].dtype)] for key, name in aliases.items()}
+    return trees.pack({"about": about, "aliases": kinds, "rest": {k: v for k, v in rest.items() if _is_storable(v)}})
+
+
+def _is_storable(value: Any) -> bool:
+    """Extra states of modules may be any object, which only pickle could store."""
+    try:
+        return isinstance(value, Tensor) or bool(trees.pack(value))
+    except TypeError:
+        return False

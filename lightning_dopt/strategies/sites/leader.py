@@ -1,0 +1,144 @@
+"""Rank 0 talks to the store for its site. The other ranks follow its orders until it is done."""
+
+from __future__ import annotations
+
+import builtins
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_dopt.comm import outside, plain
+from lightning_dopt.comm.mesh import Mesh
+from lightning_dopt.sites.background import Background
+from lightning_dopt.strategies.sites.tensors import SiteTensors
+
+T = TypeVar("T")
+
+STOP_PATIENCE = 3.0
+"""Seconds for which a site still waits for the store after a signal."""
+
+
+class StoppedError(Exception):
+    """A signal has ended a wait for the store, on all ranks."""
+
+
+class Leader:
+    """Runs coroutines on rank 0, with the other ranks at hand for collectives. It is the ``Weights`` of a site.
+
+    While rank 0 waits for the store it tells the others so every second, and no collective runs into its timeout.
+
+    Args:
+        timeout: Of the group for orders.
+        signaled: Whether this rank has got a signal to stop.
+    """
+
+    tensors: SiteTensors
+
+    def __init__(self, timeout: timedelta, signaled: Callable[[], bool]) -> None:
+        self.leads, self.signaled = dist.get_rank() == 0, signaled
+        self.background = Background() if self.leads else None
+        self._every = min(1.0, timeout.total_seconds() / 4)
+        self._mesh = Mesh(timeout, rank=dist.get_world_size())
+        self._group = self._mesh.group("rank", "gloo", "site") if dist.get_world_size() > 1 else None
+        self._signaled_at: float | None = None
+
+    def tell(self, *numbers: int) -> list[int]:
+        """Return the numbers of rank 0. They travel between hosts, so no rank waits for its device. Collective."""
+        if self._group is None:
+            return list(numbers)
+        values = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        dist.broadcast(values, 0, self._group)
+        outside.count_broadcast(values.nbytes, 0, self._group)
+        return list(values.tolist())
+
+    def total(self, *numbers: float) -> list[float]:
+        """Return the sums of numbers over the ranks. Collective."""
+        if self._group is None:
+            return list(numbers)
+        values = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        dist.all_reduce(values, group=self._group)
+        outside.count_all_reduce(values.nbytes, self._group)
+        return list(values.tolist())
+
+    def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a coroutine on rank 0, and return its result, which is plain data, on all ranks. Collective.
+
+        Raises:
+            StoppedError: a rank has got a signal, and the coroutine still waits.
+            Exception: that of the coroutine; on other ranks the nearest built-in kind, with the same text.
+        """
+        self._signaled_at = None
+        if self.background is None:
+            return self._follow()  # type: ignore[no-any-return]
+
+        async def outcome() -> tuple[Any, Exception | None]:
+            try:
+                return await make(), None
+            except Exception as error:
+                return None, error
+
+        result, error = self.background.run(outcome(), self._idle, self._every)
+        if error is not None:
+            kind = next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == "builtins")
+            self._order("raise", (kind, str(error)))
+            raise error
+        self._order("return", result)
+        return result  # type: ignore[no-any-return]
+
+    async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
+        """See ``Weights``."""
+        return await self._in_caller("read", list(names), partial(self.tensors.read, names))
+
+    async def write(self, tensors: Mapping[str, Tensor]) -> None:
+        """See ``Weights``."""
+        await self._in_caller("write", list(tensors), partial(self.tensors.write, list(tensors), tensors))
+
+    async def _in_caller(self, order: str, names: list[str], function: Callable[[], T]) -> T:
+        def call() -> T:
+            self._order(order, names)
+            return function()
+
+        assert self.background is not None
+        return await self.background.in_caller(call)
+
+    def _order(self, order: str, value: Any = None) -> None:
+        if self._group is not None:
+            plain.broadcast((order, value), 0, self._group)
+
+    def _idle(self) -> None:
+        self._order("wait")
+        if self.total(self.signaled())[0] and self._signaled_at is None:
+            self._signaled_at = time.monotonic()
+        if self._signaled_at is not None and time.monotonic() - self._signaled_at >= STOP_PATIENCE:
+            self._order("stop")
+            raise StoppedError
+
+    def _follow(self) -> Any:
+        while True:
+            message: Any = plain.broadcast(None, 0, self._group)
+            order, value = message
+            if order == "return":
+                return value
+            if order == "raise":
+                raise getattr(builtins, value[0])(value[1])
+            if order == "stop":
+                raise StoppedError
+            if order == "wait":
+                self.total(self.signaled())
+            elif order == "read":
+                self.tensors.read(value)
+            else:
+                self.tensors.write(value, {})
+
+    def close(self, failed: bool) -> None:
+        """End the thread, and the group unless other ranks may still use it. Not collective."""
+        if self.background is not None:
+            self.background.close()
+        if not failed:
+            self._mesh.close()

@@ -1,0 +1,111 @@
+"""The training data of a site: an order of its own, or a share of the samples."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
+
+from lightning_dopt._patch import patch
+from lightning_dopt._random import key
+from lightning_dopt.data.poisson import PoissonSampler
+from lightning_dopt.data.sampler import PartitionSampler
+from lightning_dopt.lightning import Trainer, rank_zero_warn, update_dataloader
+from lightning_dopt.sites.options import OWNER
+
+
+class SiteLoaders:
+    """Changes the samplers of a site's training loaders. Site 0 without ``shares`` reads what DDP reads.
+
+    Args:
+        number: Of the site.
+        shares: Into how many parts the sites divide the samples; ``None`` lets each read all.
+    """
+
+    def __init__(self, number: int, shares: int | None) -> None:
+        self.number, self.shares = number, shares
+        self.began = 0
+        """The run's step at which this order of the data began: a site that returns without a checkpoint takes a new one."""
+        self.training = False
+        self._samplers: list[tuple[Any, int]] = []
+
+    def watch(self, trainer: Trainer) -> Callable[[], None]:
+        """Set :attr:`training` while Lightning creates the training loaders; its stage does not tell. Returns the undoing."""
+        setup_data = trainer.fit_loop.setup_data
+
+        def watched() -> None:
+            self.training = True
+            try:
+                setup_data()
+            finally:
+                self.training = False
+
+        return patch(trainer.fit_loop, setup_data=watched)
+
+    def adapt(self, loader: Any) -> Any:
+        """Return the loader that this site trains on. The user's loader and sampler stay as they are.
+
+        Raises:
+            ValueError: ``shares``, and samples that cannot be divided.
+        """
+        indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+        batches = loader.batch_sampler if indexed else None
+        sampler = getattr(batches, "sampler", None) if batches is not None else getattr(loader, "sampler", None)
+        if not indexed or not isinstance(sampler, DistributedSampler):
+            self._explain(sampler)
+            return loader
+        if self.shares is not None:
+            sampler = self._share(sampler, len(loader.dataset), batches)
+        elif not sampler.shuffle:
+            self._explain(sampler)
+            return loader
+        sampler = copy.copy(sampler)
+        self._samplers.append((sampler, sampler.seed))
+        self.begin_at(self.began)
+        return update_dataloader(loader, sampler)
+
+    def begin_at(self, step: int) -> None:
+        """Shuffle as a site does that began at this step of the run."""
+        self.began = step
+        for sampler, seed in self._samplers:
+            sampler.seed = key(seed, self.number, step) % 2**31 if self.number or step else seed
+
+    def _share(self, sampler: Any, size: int, batches: BatchSampler | None) -> PartitionSampler:
+        """Keep those of a rank's samples that are in this site's share. Shares depend on the size of the data set alone."""
+        assert self.shares is not None
+        order = torch.randperm(size, generator=torch.Generator().manual_seed(0), device="cpu")
+        in_share = order % self.shares == self.number % self.shares
+        length = math.ceil(len(sampler) / self.shares)
+        if isinstance(sampler, PartitionSampler) and not isinstance(sampler, PoissonSampler):
+            indices = sampler.indices[in_share[sampler.indices]]
+            batch = getattr(batches, "batch_size", 1)
+            length = math.ceil(length / batch) * batch if len(sampler) % batch == 0 else length
+        elif type(sampler) is DistributedSampler:
+            indices = in_share.nonzero().view(-1)[sampler.rank :: sampler.num_replicas]
+        else:
+            raise self._cannot_share(f"the sampler {type(sampler).__name__}")
+        if not len(indices):
+            raise ValueError(
+                f"{OWNER}(shares={self.shares}): {size} samples leave none for a rank of this site; take fewer shares"
+            )
+        return PartitionSampler(indices, sampler.seed, sampler.shuffle, length)
+
+    def _cannot_share(self, what: str) -> ValueError:
+        return ValueError(
+            f"{OWNER}(shares={self.shares}): cannot divide {what}; leave shares out, and choose the data by "
+            "trainer.strategy.site_number"
+        )
+
+    def _explain(self, sampler: Any) -> None:
+        if self.shares is not None:
+            raise self._cannot_share("a stream, or a loader without Lightning's DistributedSampler")
+        draws = isinstance(sampler, RandomSampler) and sampler.generator is None  # sites have global seeds of their own
+        if self.number and not draws:
+            rank_zero_warn(
+                f"{OWNER} cannot shuffle this training loader: sites with the same data read the same batches, unless you "
+                "choose them by trainer.strategy.site_number"
+            )

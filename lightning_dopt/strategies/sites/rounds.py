@@ -1,0 +1,341 @@
+"""The rounds of a site between Lightning's batches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+import time
+import warnings
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._random import key
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
+from lightning_dopt.plan import Plan
+from lightning_dopt.sites.joining import Entry
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.sites.site import Site
+from lightning_dopt.strategies._private import unwrap_optimizer
+from lightning_dopt.strategies.base.meter import exact
+from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
+from lightning_dopt.strategies.sites import _private
+from lightning_dopt.strategies.sites.constants import constants
+from lightning_dopt.strategies.sites.leader import Leader
+from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.sites.tensors import SiteTensors
+
+T = TypeVar("T")
+
+LABEL = "store"
+"""Entry of the ledger."""
+GOODBYE_SECONDS = 5.0
+
+
+class SiteRounds(Callback):
+    """The first callback of a site's fit, on every rank. The run's steps are the Trainer's ``global_step``.
+
+    Args:
+        trainer: Of the fit.
+        plan: Between the sites.
+        leader: Runs the protocol on rank 0.
+        run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
+    """
+
+    entry: Entry | None = None
+    """On rank 0 only."""
+    site: Site
+    """On rank 0 only."""
+    loaders: SiteLoaders
+    tensors: SiteTensors
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        plan: Plan,
+        leader: Leader,
+        run: Callable[[Callable[[], Coroutine[Any, Any, T]]], T],
+    ) -> None:
+        self.trainer, self.plan, self.leader = trainer, plan, leader
+        self._run: Any = run
+        self.active = False
+        """Whether the site has joined, and has not finished."""
+        self._has_jumped = False
+        self._frozen = ""
+        self._counted = self._planned = self._next_sync = -1
+        self._samples: Tensor | float = 0.0
+        self._loss: Tensor | float = 0.0
+        self._batches = 0
+        self._since = 0.0
+        self._reported = 0, 0
+        self._numbers: dict[str, float] = {}
+
+    @property
+    def _ledger(self) -> Ledger:
+        ledger: Ledger = self.trainer.strategy.ledger  # type: ignore[attr-defined]
+        return ledger
+
+    @property
+    def _in_last_batch(self) -> bool:
+        return self.trainer.is_last_batch and self.trainer.current_epoch + 1 == self.trainer.max_epochs
+
+    # ------------------------------------------------------------------ start
+
+    def join(self, saved: dict[str, Any] | None) -> None:
+        """Load the run's model, or start the run from the module's, and move the Trainer to the run's step.
+
+        Args:
+            saved: From :meth:`own_state`, if training is resumed.
+
+        Raises:
+            ValueError: the run has another model, or is behind the checkpoint.
+        """
+        trainer, leader = self.trainer, self.leader
+        self.tensors = leader.tensors = tensors = SiteTensors(trainer.lightning_module)
+        layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
+        self._copies = CopiesOfWeights(list(map(unwrap_optimizer, trainer.optimizers)))
+        known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
+        estimate = trainer.estimated_stepping_batches if known else math.inf
+        self._frozen_now = tensors.frozen_hash()
+        self._frozen = saved["frozen"] if saved else self._frozen_now  # such as a teacher, which has moved since
+        own = saved["own"] if saved else None
+        if self.entry is not None:
+            end = trainer.max_steps if trainer.max_steps > 0 else math.inf
+            self.site = Site(self.entry, layout, leader, end, estimate)
+        self._run(partial(self._restore_live, own))
+        with self._copies_follow():
+            state = self._run(partial(self._join, own, trainer.global_step))
+        self.active = True
+        if state["created"]:
+            self._store_constants()
+        began = 0 if state["step"] == state["start"] else state["step"]
+        self.loaders.begin_at(saved["began"] if saved else began)
+        if not saved and (
+            self.loaders.number or began
+        ):  # dropout and streams, where all sites have called seed_everything
+            torch.manual_seed(key(int(torch.randint(2**62, (), device="cpu")), self.loaders.number, began))
+        self._follow(state)
+
+    async def _restore_live(self, own: dict[str, Any] | None) -> None:
+        """A sharded checkpoint has the anchors only, but copies in the optimizer's state belong to the live weights."""
+        for fragment in own["fragments"] if own else ():
+            if fragment["live"]:
+                await self.leader.write(fragment["live"])
+
+    async def _join(self, own: dict[str, Any] | None, step: int) -> dict[str, Any]:
+        site = self.site
+        model = await site.join(self._frozen, step, own)
+        url, name = site.client.store.url, site.options.name
+        if model["end"] != site.last_step and not site.ended:
+            rank_zero_warn(
+                f"site {name} ends at step {site.last_step}, the run's first site at step {model['end']}, so their schedules "
+                "may differ; give all the same max_steps"
+            )
+        where = "starts the run" if site.created else f"joins at step {site.step}"
+        ended = "; the run was stopped" if site.head.stopped else "; the run has ended" if site.ended else ""
+        rank_zero_info(f"site {name}, number {site.member.number}, {where}: {url}{ended}")
+        return self._state() | {"created": site.created, "start": model["start"]}
+
+    def _copies_follow(self) -> AbstractContextManager[None]:
+        """Within the block, an optimizer's own copies of the weights change like the weights."""
+        return self._copies.following(cast("Any", self))  # which reads the plan only
+
+    def _store_constants(self) -> None:
+        blob = constants(self.trainer, self.tensors)
+        self._run(lambda: self.site.store_constants(blob))
+
+    # ------------------------------------------------------------------ steps
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        """Before the first batch of a step, skip the steps that this site has no time for."""
+        if not self.active:
+            return
+        if self._planned != trainer.global_step:
+            paced = self.leader.leads and pl_module.automatic_optimization
+            told = (self.site.skip(), self.site.next_sync) if paced else (0, self._next_sync)
+            skips, self._next_sync = self.leader.tell(*told)
+            self._jump(skips)
+            self._planned = trainer.global_step
+        self._samples = self._samples + _count(pl_module, batch)
+
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
+        """After an optimizer step, send or apply what is due."""
+        if not self.active:
+            return
+        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
+        if self.leader.leads and isinstance(loss, Tensor) and loss.numel() == 1:
+            self._loss = self._loss + loss.detach().reshape(()).float() * trainer.accumulate_grad_batches
+            self._batches += 1
+        if not self._count_steps():
+            return
+        ends = self._in_last_batch
+        if trainer.global_step >= self._next_sync or ends:
+            self._sync(partial(self._synced, ends))
+            pl_module.log_dict({name: exact(value) for name, value in self._numbers.items()}, on_epoch=False)
+
+    def _count_steps(self) -> int:
+        steps, self._counted = self.trainer.global_step - self._counted, self.trainer.global_step
+        if steps:
+            now = time.perf_counter()
+            for _ in range(steps if self.leader.leads else 0):
+                self.site.stepped((now - self._since) / steps)
+            self._since = now
+        return steps
+
+    def _report_samples(self) -> None:
+        (samples,) = self.leader.total(float(self._samples))
+        if self.leader.leads:
+            self.site.trained(
+                samples if math.isfinite(samples) else 0.0,
+                float(self._loss) / self._batches if self._batches else math.nan,
+            )
+        self._samples, self._loss, self._batches = 0.0, 0.0, 0
+
+    def _sync(self, make: Callable[[], Coroutine[Any, Any, dict[str, Any]]]) -> None:
+        self.tensors.check()
+        self._report_samples()
+        began = time.perf_counter()
+        with self._copies_follow():
+            state = self._run(make)
+        self._ledger.stalled(LABEL, time.perf_counter() - began)
+        if state["spoiled"]:  # its moments are not finite either
+            for optimizer in self._copies.optimizers:
+                optimizer.state.clear()
+        self._follow(state)
+
+    async def _synced(self, ends: bool) -> dict[str, Any]:
+        if ends:
+            self.site.end = min(self.site.end, self.site.step)
+        await self.site.sync()
+        return self._state()
+
+    def _state(self) -> dict[str, Any]:
+        """What all ranks need to know after a sync."""
+        site, traffic = self.site, self.site.client.traffic
+        payload, overhead = self._reported
+        self._reported = site.payload, max(overhead, traffic.sent - site.payload)  # snapshots, offers and records
+        self._ledger.sent(LABEL, self._reported[0] - payload, self._reported[1] - overhead)
+        numbers = {
+            "comm/sites": len({offer.number for offer in site.head.counted}),
+            "comm/late_rounds": site.standing.late,
+            "comm/missed_rounds": site.standing.missed,
+            "comm/dropped_samples": site.standing.dropped,
+            "comm/skipped_steps": site.skipped,
+            "comm/received_bytes": traffic.received,
+        }
+        return {"step": site.step, "next": site.next_sync, "ended": site.ended, "spoiled": site.spoiled, "log": numbers}
+
+    def _follow(self, state: dict[str, Any]) -> None:
+        trainer = self.trainer
+        self._jump(state["step"] - trainer.global_step)
+        self._next_sync, self._numbers = state["next"], state["log"]
+        self._counted, self._since = trainer.global_step, time.perf_counter()
+        at_limit = 0 < trainer.max_steps <= trainer.global_step or self._in_last_batch
+        if state["ended"] and not at_limit:
+            trainer.should_stop = True
+
+    def _jump(self, steps: int) -> None:
+        """Move the Trainer's step, and the schedules that follow it."""
+        if steps <= 0:
+            return
+        trainer, module = self.trainer, self.trainer.lightning_module
+        first = trainer.global_step
+        _private.skip_steps(trainer, steps)
+        self._counted = trainer.global_step
+        for config in trainer.lr_scheduler_configs:
+            if config.reduce_on_plateau:
+                continue
+            if module.automatic_optimization and config.interval == "step":
+                with warnings.catch_warnings():
+                    warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
+                    for _ in range((first + steps) // config.frequency - first // config.frequency):
+                        module.lr_scheduler_step(config.scheduler, None)
+            elif not self._has_jumped:
+                rank_zero_warn(
+                    f"{OWNER}: this site skips steps of the run, and {type(config.scheduler).__name__} does not follow; use a "
+                    "schedule with interval='step', or compute the rate from trainer.global_step"
+                )
+        self._has_jumped = True
+
+    # ------------------------------------------------------------------ the run's model
+
+    def anchors(self) -> dict[str, Tensor]:
+        """Return the run's model on rank 0."""
+        return self.site.anchors() if self.leader.leads else {}
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Validate the run's model; the strategy restores this site's weights after all callbacks."""
+        if self.active and not self.tensors.shown:
+            self.tensors.show(self.anchors())
+
+    def own_state(self, collective: bool) -> dict[str, Any]:
+        """Return what a resumed site needs besides the run. Its weights and error feedback need all ranks."""
+        own: list[dict[str, Any] | None] = [None]
+
+        async def read() -> None:
+            own[0] = await self.site.state_dict()
+
+        if collective and self.active:
+            self._report_samples()
+            with self.tensors.own_weights():
+                self._run(read)
+        return {"frozen": self._frozen, "began": self.loaders.began, "own": own[0]}
+
+    # ------------------------------------------------------------------ end
+
+    def finish(self) -> None:
+        """Contribute the last steps, leave the run's model in the module, and see to it that it can be exported."""
+        if not self.active:
+            return
+        self._count_steps()
+        if self._run(self._lacks_constants):
+            self._store_constants()
+        self._sync(self._finished)
+        self.active = False
+        if self.tensors.frozen_hash() != self._frozen_now:
+            rank_zero_warn(
+                f"{OWNER}: parameters without a gradient have changed; they stay at this site, and `dopt export` of the run has "
+                "their first values"
+            )
+
+    async def _lacks_constants(self) -> bool:
+        return not self.site.created and await self.site.lacks_constants()
+
+    async def _finished(self) -> dict[str, Any]:
+        await self.site.finish()
+        return self._state() | {"ended": False}
+
+    def leave(self) -> None:
+        """Say goodbye after a signal or an error, if the store answers soon. Not collective."""
+        active, self.active = self.active, False
+        if active and self.leader.background is not None:
+            with contextlib.suppress(OSError, asyncio.TimeoutError):
+                self.leader.background.run(asyncio.wait_for(self.site.leave(), GOODBYE_SECONDS))
+
+
+def _count(module: LightningModule, batch: Any) -> Tensor | float:
+    """Return what a batch adds to the site's weight: the module's ``loss_count``, such as tokens, or its samples."""
+    own = getattr(module, "loss_count", None)
+    if own is not None:
+        count = own(batch)
+        return count.detach().float() if isinstance(count, Tensor) else float(count)
+    return float(_length(batch) or 1)
+
+
+def _length(batch: Any) -> int:
+    """Return the first dimension of the first tensor in a batch, or the length of a list of texts; 0 if there is none."""
+    if isinstance(batch, Tensor):
+        return len(batch) if batch.dim() else 0
+    if isinstance(batch, list | tuple):
+        return len(batch) if batch and isinstance(batch[0], str) else next(filter(None, map(_length, batch)), 0)
+    if isinstance(batch, Mapping):
+        return next(filter(None, map(_length, batch.values())), 0)
+    return _length(vars(batch)) if dataclasses.is_dataclass(batch) else 0

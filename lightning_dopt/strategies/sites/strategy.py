@@ -1,0 +1,354 @@
+"""SiteStrategy: separate jobs that train one model, and share only a bucket or a folder."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import tempfile
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import torch
+
+from lightning_dopt import plans
+from lightning_dopt._checks import check_choice, check_duration
+from lightning_dopt._part import as_part
+from lightning_dopt.lightning import (
+    Accelerator,
+    CheckpointIO,
+    ClusterEnvironment,
+    Precision,
+    SIGTERMException,
+    Trainer,
+    TrainerFn,
+    rank_zero_info,
+    rank_zero_warn,
+)
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.sites import joining
+from lightning_dopt.sites.layout import check_plan
+from lightning_dopt.sites.log import SECRET
+from lightning_dopt.sites.options import OWNER, Averaging, Options
+from lightning_dopt.sites.stores import check_url, open_store
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.outer_momentum import few_rounds
+from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.resume import ExactResume
+from lightning_dopt.strategies.sharded import ShardedStrategy
+from lightning_dopt.strategies.sites.leader import Leader, StoppedError
+from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.sites.rounds import SiteRounds
+
+T = TypeVar("T")
+
+STORE, SITE = "DOPT_STORE", "DOPT_SITE"
+"""The variables with the default address and name of a site."""
+SYNC_EVERY = 32
+"""Steps in a round of the default plan."""
+
+
+class SiteResume(ExactResume):
+    """Adds the site's own state to the file of each rank."""
+
+    site: dict[str, Any] | None = None
+    """What the present save adds."""
+    loaded: dict[str, Any] | None = None
+
+    def save_state(self, trainer: Trainer) -> dict[str, Any]:
+        """See :class:`ExactResume`."""
+        return {**super().save_state(trainer), "site": self.site}
+
+    def load_state(self, state: dict[str, Any], checkpoint: dict[str, Any]) -> None:
+        """See :class:`ExactResume`."""
+        super().load_state(state, checkpoint)
+        self.loaded = state.get("site")
+
+
+class AtSite(BaseStrategy):
+    """The rounds between sites, on top of the strategy that trains within one. See :class:`SiteStrategy`."""
+
+    def __init__(
+        self,
+        url: str | Path | None = None,
+        plan: Plan | str | None = None,
+        *,
+        inside: Literal["ddp", "sharded"] = "ddp",
+        name: str | None = None,
+        min_sites: int = 1,
+        quorum: float = 0.5,
+        grace: float | None = None,
+        shares: int | None = None,
+        closer: str | None = None,
+        averaging: Averaging = "auto",
+        pace: bool = True,
+        store_options: Mapping[str, Any] | None = None,
+        sharding: Mapping[str, Any] | None = None,
+        timeout: timedelta | float = timedelta(minutes=30),
+        process_group_backend: str | None = None,
+        start_method: StartMethod = "popen",
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
+    ) -> None:
+        self.url = check_url(url if url is not None else os.environ.get(STORE), OWNER)
+        given = plans.slow_link(SYNC_EVERY) if plan is None else plan
+        self.between: Plan = as_part(OWNER, "plan", given, Plan, plans.published())
+        """The plan between the sites."""
+        check_plan(self.between)
+        self.inside = check_choice(OWNER, "inside", inside, ("ddp", "sharded"))
+        seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
+        name = name if name is not None else os.environ.get(SITE) or _host_name()
+        self.site_options = Options(name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds)
+        self.store_options = dict(store_options or {})
+        self.site_number: int | None = None
+        """The number that the run has given this site's name, from the hooks ``prepare_data`` and ``setup`` on."""
+        self._rounds: SiteRounds | None = None
+        self._undo_watch: Callable[[], None] | None = None
+        self._trial: tempfile.TemporaryDirectory[str] | None = None
+        of_lightning = {
+            "accelerator": accelerator,
+            "parallel_devices": parallel_devices,
+            "cluster_environment": cluster_environment,
+            "checkpoint_io": checkpoint_io,
+            "precision_plugin": precision_plugin,
+        }
+        options = {option: value for option, value in of_lightning.items() if value is not None}
+        options |= self._inner_options(dict(sharding or {}), start_method)
+        super().__init__(timeout=timeout, process_group_backend=process_group_backend, **options)
+        self._checkpoints.resume = self._resume = SiteResume()
+
+    def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
+        """Return the options of the strategy within the site."""
+        raise NotImplementedError
+
+    # ------------------------------------------------------------------ start
+
+    def setup_environment(self) -> None:
+        """Enter the run, before model and data are loaded: a wrong address, secret or plan is refused at once."""
+        super().setup_environment()
+        trainer = self._trainer
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        for callback in trainer.callbacks:
+            if {kind.__name__ for kind in type(callback).__mro__} & {"LearningRateFinder", "BatchSizeFinder"}:
+                raise ValueError(
+                    f"{type(callback).__name__}: its trials would train the run of all sites; tune with strategy='auto'"
+                )
+        leader, entries = Leader(self.timeout, self._is_signaled), []
+        self._rounds = rounds = SiteRounds(trainer, self.between, leader, self._run)
+
+        async def enter() -> int:
+            options = replace(self.site_options, secret=os.environ.get(SECRET) or None)
+            url = self.url
+            if trainer.fast_dev_run:
+                self._trial = tempfile.TemporaryDirectory()
+                url, options = self._trial.name, Options(options.name, shares=options.shares)
+                rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
+            entries.append(
+                await joining.enter(open_store(url, self.store_options), options, self.between, rank_zero_warn)
+            )
+            return entries[0].number
+
+        self.site_number = self._run(enter)
+        rounds.entry = entries[0] if entries else None
+        rounds.loaders = SiteLoaders(self.site_number, self.site_options.shares)
+        self._undo_watch = rounds.loaders.watch(trainer)
+
+    def setup(self, trainer: Any) -> None:
+        """Let the rounds come before all callbacks, so that these see their result."""
+        super().setup(trainer)
+        if self._rounds is not None:
+            trainer.callbacks.insert(0, self._rounds)
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """Give a training loader this site's order or share."""
+        if self._rounds is not None and self._rounds.loaders.training:
+            dataloader = self._rounds.loaders.adapt(dataloader)
+        return super().process_dataloader(dataloader)
+
+    def _start_training(self) -> None:
+        """Join with the module as checkpoints and the user's hooks have left it."""
+        super()._start_training()
+        assert self._rounds is not None
+        saved, self._resume.loaded = self._resume.loaded, None
+        self._rounds.join(saved)
+
+    def _warn_at_start(self) -> None:
+        counted = self._trainer.lightning_module.automatic_optimization
+        if counted and (advice := few_rounds(self.between, self._trainer.estimated_stepping_batches)):
+            rank_zero_warn(advice)
+
+    def _is_signaled(self) -> bool:
+        return self._signal is not None and self._signal.noted and not self._signal.requeues
+
+    def _run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a part of the protocol on rank 0, while the other ranks assist. Collective."""
+        assert self._rounds is not None
+        try:
+            with self._answers("round between sites"):
+                return self._rounds.leader.run(make)
+        except StoppedError:
+            assert self._signal is not None
+            self._signal.agreed = True
+            self._rounds.leave()
+            _private.received_sigterm(self._trainer)
+            raise SIGTERMException from None
+
+    # ------------------------------------------------------------------ the run's model
+
+    @property
+    def _has_all_ranks(self) -> bool:
+        return self.world_size == 1 or not self.interrupted
+
+    def on_validation_end(self) -> None:
+        """Continue with the site's own weights."""
+        super().on_validation_end()
+        if self._rounds is not None and self._rounds.active:
+            self._rounds.tensors.hide()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """The state dict of the run's model after the last round. Collective during ``fit``."""
+        rounds = self._rounds
+        if rounds is None or not rounds.active or rounds.tensors.shown or not self._has_all_ranks:
+            return self._inner_state_dict()
+        with rounds.tensors.showing(rounds.anchors()):
+            state = self._inner_state_dict()
+            return {name: value.clone() if isinstance(value, torch.Tensor) else value for name, value in state.items()}
+
+    def _inner_state_dict(self) -> dict[str, Any]:
+        return super().lightning_module_state_dict()
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Save the run's model, and in the file of rank 0 what only this site knows."""
+        rounds = self._rounds
+        if rounds is not None and rounds.active and "optimizer_states" in checkpoint:
+            self._resume.site = rounds.own_state(self._has_all_ranks)
+        try:
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+        finally:
+            self._resume.site = self._resume.site and {**self._resume.site, "own": None}
+
+    # ------------------------------------------------------------------ end
+
+    def finish_training(self) -> None:
+        """Leave the run's model in the module of every rank."""
+        if self._rounds is not None and self._rounds.active and not self.interrupted:
+            self._rounds.finish()
+            self._resume.site = self._rounds.own_state(False)
+        super().finish_training()
+
+    def teardown(self) -> None:
+        """Say goodbye if training was interrupted, and release the store."""
+        rounds, self._rounds = self._rounds, None
+        if rounds is not None:
+            if rounds.active:
+                rounds.tensors.hide(agree=False)
+            rounds.leave()
+            rounds.leader.close(self.interrupted)
+            self._trainer.callbacks[:] = [c for c in self._trainer.callbacks if c is not rounds]
+        undo, self._undo_watch = self._undo_watch, None
+        if undo is not None:
+            undo()
+        if self._trial is not None:
+            self._trial.cleanup()
+            self._trial = None
+        super().teardown()
+
+
+class SiteStrategy(AtSite, ReplicaStrategy):
+    """Sites that share only a bucket or a folder: no open port, no server, no common start.
+
+    .. code-block:: python
+
+        strategy = SiteStrategy("s3://bucket/run", plans.diloco(100, outer_momentum=0.5, codec=Int8()))
+        Trainer(devices=8, strategy=strategy, max_steps=100_000).fit(model, data)
+
+    A site is an ordinary Lightning job. The first one creates the run; others join and leave at any time, with any number of ranks
+    and any speed. ``max_steps`` and ``global_step`` count the steps of the run, so a site that joins or is slow skips some.
+    Validation, checkpoints and the result of ``fit`` are the run's model after the last round. A site's weight follows its samples,
+    or what the module's ``loss_count(batch)`` returns. With ``DOPT_SECRET`` in the environment every object is encrypted.
+
+    Args:
+        url: A folder, or ``s3://``, ``gs://`` or ``az://`` with a bucket and a path; ``None`` reads ``DOPT_STORE``.
+        plan: What sites exchange: changes of the parameters over ``Complete()``, with one period, such as ``plans.diloco()``,
+            ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link(32)``.
+        inside: How the ranks of this site train: ``"ddp"`` averages gradients in every step, ``"sharded"`` is FSDP2.
+        name: Of this site, unique among the running ones; ``None`` reads ``DOPT_SITE``, or takes the host's name.
+        min_sites: Sites that must have offered before this one closes a round.
+        quorum: Part of the expected samples from which on a round waits only ``grace`` for the rest.
+        grace: Seconds of that wait; ``None`` means a quarter of a round, and at least one second.
+        shares: Divide the training samples into so many parts, of which each name claims one. ``None``: each site reads all of
+            its samples, in an order of its own.
+        closer: The site that decides all rounds, for stores that cannot create an object only if it is absent.
+        averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: each averages some pieces for the others, so that
+            its traffic does not grow with the number of sites. ``"auto"`` takes the faster.
+        pace: Whether a slow site skips steps, so that rounds do not wait for it.
+        store_options: For ``obstore``, such as ``endpoint`` and ``region``. It reads keys from the usual environment variables.
+        sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.
+        timeout: How long failing requests are repeated, and ranks of this site wait for each other; a number means seconds.
+        process_group_backend: See ``DDPStrategy``.
+        start_method: See ``DDPStrategy``.
+        accelerator: See ``DDPStrategy``.
+        parallel_devices: See ``DDPStrategy``.
+        cluster_environment: See ``DDPStrategy``.
+        checkpoint_io: See ``DDPStrategy``.
+        precision_plugin: See ``DDPStrategy``.
+
+    Raises:
+        ValueError: an option or a plan that cannot work; before training, a run with another secret, plan or model.
+    """
+
+    def __new__(cls, *args: Any, **options: Any) -> Any:
+        """Create a :class:`ShardedSiteStrategy` for ``inside="sharded"``, which needs another base class in Lightning."""
+        made = super().__new__(cls, *args, **options)
+        return (
+            ShardedSiteStrategy(*args, **options)
+            if cls is SiteStrategy and options.get("inside") == "sharded"
+            else made
+        )
+
+    def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
+        if self.inside == "sharded":
+            raise ValueError(f"{type(self).__name__}(inside='sharded'): derive this class from ShardedSiteStrategy")
+        if sharding:
+            raise ValueError(f"{OWNER}(sharding={sharding!r}): has no effect without inside='sharded'")
+        return {"start_method": start_method}
+
+    def set_world_ranks(self) -> None:
+        """Several ranks average their gradients in every step."""
+        self.plan = Plan([Sync(what="gradients")] if self.num_nodes * self.num_processes > 1 else [])
+        super().set_world_ranks()
+
+    def _inner_state_dict(self) -> dict[str, Any]:
+        state = super()._inner_state_dict()
+        self._checkpoints.hide()
+        return state
+
+
+class ShardedSiteStrategy(AtSite, ShardedStrategy):
+    """What ``SiteStrategy(inside="sharded")`` creates: a site with FSDP2 over its ranks. See :class:`SiteStrategy`."""
+
+    def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
+        self.inside = "sharded"
+        if start_method != "popen":
+            raise ValueError(
+                f"{OWNER}(inside='sharded', start_method={start_method!r}): sharded ranks start by 'popen' only"
+            )
+        if "between" in sharding:
+            raise ValueError(f"{OWNER}(sharding={sharding!r}): a site has one replica; make each node a site instead")
+        return sharding
+
+
+SiteStrategy.register(ShardedSiteStrategy)
+
+
+def _host_name() -> str:
+    return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).lstrip("._-")[:80] or "site"

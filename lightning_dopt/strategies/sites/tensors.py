@@ -1,0 +1,202 @@
+"""The tensors of a module as whole tensors on the host of rank 0, whether ranks replicate or shard them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from lightning_dopt.comm import outside
+from lightning_dopt.comm.groups import device_of
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.slots import distinct, real
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    """Return whether a tensor is spread over ranks."""
+    return hasattr(tensor, "to_local")
+
+
+def local(tensor: Any) -> Tensor:
+    """Return this rank's part of a tensor as real numbers, without repeated memory; writing to it changes the tensor."""
+    detached = tensor.detach()
+    return distinct(real(detached.to_local() if is_sharded(detached) else detached))
+
+
+def whole(tensor: Any) -> Tensor:
+    """Return a tensor with the parts of all ranks. Collective if it is sharded."""
+    if not is_sharded(tensor):
+        return tensor.detach()
+    outside.count_all_gather(local(tensor).nbytes)
+    return tensor.detach().full_tensor()
+
+
+class SiteTensors:
+    """Reads and writes the trained parameters and the floating point buffers of a module. All methods are collective.
+
+    Tensors travel one at a time, so a device never holds more than one whole tensor of a sharded model.
+
+    Args:
+        module: On its devices.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module, self.leads = module, dist.get_rank() == 0
+        self._reshard()
+        saved = set(module.state_dict(keep_vars=True))
+        buffers = {n: b for n, b in module.named_buffers() if n in saved and _has_mean(b)}
+        trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        self.parameters = {name: _shape(p) for name, p in trained.items()}
+        self.buffers = {name: _shape(b) for name, b in buffers.items()}
+        double = any(local(p).dtype == torch.float64 for p in trained.values())
+        self.dtype = torch.float64 if double else torch.float32
+        self._own: dict[str, Tensor] | None = None
+        self._shown: list[int] = []
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all tensors that sites average."""
+        return [*self.parameters, *self.buffers]
+
+    def _reshard(self) -> None:
+        """After a forward pass without a backward pass, FSDP2 leaves copies in place of the parameters."""
+        for part in self.module.modules():
+            if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__):
+                part.reshard()  # type: ignore[operator]
+
+    def present(self) -> dict[str, Tensor]:
+        """Return the module's tensors by name; modules may replace their buffers in each forward pass."""
+        self._reshard()
+        return {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+
+    def check(self) -> None:
+        """Refuse a module that trains other parameters than when it joined.
+
+        Raises:
+            ValueError: it does, or a buffer has another shape.
+        """
+        present = self.present()
+        now = {name: _shape(t) for name, t in present.items() if name in self.buffers}
+        now |= {name: _shape(p) for name, p in self.module.named_parameters() if p.requires_grad}
+        before = self.parameters | self.buffers
+        for name in sorted({*now, *before}):
+            if now.get(name) != before.get(name):
+                raise ValueError(
+                    f"{OWNER}: {name!r} was frozen, unfrozen, replaced or resized during training, but all sites of a run share "
+                    "one set of tensors; start a new run for each phase, or hold layers still with a learning rate of 0"
+                )
+
+    def read(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Return whole tensors on the host of rank 0, which may be views of the live ones; nothing on other ranks."""
+        present, found = self.present(), {}
+        for name in names:
+            tensor = whole(present[name])
+            if self.leads:
+                found[name] = local(tensor).cpu()
+        return found
+
+    @torch.no_grad()
+    def write(self, names: Iterable[str], values: Mapping[str, Tensor]) -> None:
+        """Give all ranks the ``values`` of rank 0."""
+        present = self.present()
+        for name in names:
+            tensor: Any = present[name]
+            part = local(tensor)
+            if dist.get_world_size() == 1 and not is_sharded(tensor):
+                part.copy_(values[name])
+                continue
+            sent = torch.empty(_shape(tensor), dtype=part.dtype, device=device_of(None))
+            if self.leads:
+                sent.copy_(values[name])
+            if is_sharded(tensor):
+                from torch.distributed.tensor import distribute_tensor
+
+                outside.count(sent.nbytes - part.nbytes if self.leads else 0)
+                sent = distribute_tensor(sent, tensor.device_mesh, tensor.placements).to_local()
+            else:
+                dist.broadcast(sent.view(-1).view(torch.uint8), 0)
+                outside.count_broadcast(sent.nbytes, 0)
+            part.copy_(sent)
+
+    def frozen_hash(self) -> str:
+        """Return a hash of the parameters that are not trained, on rank 0. It is the same in float32 and bfloat16."""
+        self._reshard()
+        digest = hashlib.sha256()
+        for name, parameter in self.module.named_parameters():
+            if name not in self.parameters:
+                values = local(whole(parameter))
+                if self.leads:
+                    values = values.to(torch.bfloat16) if values.is_floating_point() else values
+                    digest.update(name.encode())
+                    digest.update(values.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+        return digest.hexdigest()
+
+    # ------------------------------------------------------------------ other weights for a while
+
+    @property
+    def shown(self) -> bool:
+        """Whether the module holds the values of :meth:`show`."""
+        return self._own is not None
+
+    def show(self, values: Mapping[str, Tensor]) -> None:
+        """Put ``values`` of rank 0 into the module until :meth:`hide`. The site's own weights wait on the host."""
+        present = self.present()
+        self._own = {name: local(present[name]).to("cpu", copy=True) for name in self.names}
+        self.write(self.names, values)
+        self._shown = self._digests()
+
+    def hide(self, agree: bool = True) -> None:
+        """Restore the site's own weights, unless the user's code has written others meanwhile. Collective with ``agree``."""
+        own, self._own = self._own, None
+        if own is None:
+            return
+        if agree:
+            written = torch.tensor([int(self._digests() != self._shown)], device=device_of(None))
+            dist.all_reduce(written)
+            if written.item():
+                return
+        present = self.present()
+        for name, values in own.items():
+            local(present[name]).copy_(values)
+
+    def _digests(self) -> list[int]:
+        present = self.present()
+        return digests(local(present[name]) for name in self.parameters)
+
+    @contextmanager
+    def own_weights(self) -> Iterator[None]:
+        """Within the block, the module holds the site's own weights, also during :meth:`show`."""
+        self._swap()
+        try:
+            yield
+        finally:
+            self._swap()
+
+    def _swap(self) -> None:
+        present, away = self.present(), self._own or {}
+        for name, values in away.items():
+            away[name] = local(present[name]).to("cpu", copy=True)
+            local(present[name]).copy_(values)
+
+    @contextmanager
+    def showing(self, values: Mapping[str, Tensor]) -> Iterator[None]:
+        """:meth:`show` within a block that does not write weights."""
+        self.show(values)
+        try:
+            yield
+        finally:
+            self.hide(agree=False)
+
+
+def _shape(tensor: Tensor) -> tuple[int, ...]:
+    return tuple(tensor.shape if is_sharded(tensor) else local(tensor).shape)
+
+
+def _has_mean(buffer: Tensor) -> bool:
+    return (buffer.is_floating_point() or buffer.is_complex()) and buffer.itemsize > 1 and buffer.numel() > 0
