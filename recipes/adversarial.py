@@ -8,7 +8,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 Norm = Literal["linf", "l2"]
 

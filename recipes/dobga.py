@@ -23,9 +23,8 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import Simulation, plans
-from lightning_dopt._random import uniform
-from lightning_dopt.topology import Complete, Ring
-from lightning_dopt.topology.base import Topology
+from lightning_dopt.tools import uniform
+from lightning_dopt.topology import Complete, Ring, Topology
 
 SHARE = 1 - math.exp(-1)
 

@@ -7,9 +7,9 @@ import signal
 import threading
 from typing import Any
 
-from lightning_dopt._checks import check_int
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.tools import check_int
 
 
 class LastCheckpoint(ModelCheckpoint):

@@ -36,7 +36,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from lightning_dopt import Plan, Simulation, Sync, plans
-from lightning_dopt.data.partition import dirichlet
+from lightning_dopt.data import dirichlet
 from lightning_dopt.simulate import Replica
 
 from .options import Options

@@ -32,7 +32,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt import Plan, ReplicaStrategy, Sync
 from lightning_dopt.callbacks import DifferentialPrivacy
-from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section
+from lightning_dopt.compress import FlatCompressor, as_bytes, section
 from lightning_dopt.compress.base import Rounds, Shape, numel
 from lightning_dopt.data import PartitionedDataModule, PoissonSampler
 

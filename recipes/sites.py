@@ -11,8 +11,7 @@ import torch
 from lightning.pytorch import Trainer
 
 from lightning_dopt.comm import plain
-from lightning_dopt.data import PartitionSampler
-from lightning_dopt.data.module import replica_of
+from lightning_dopt.data import PartitionSampler, replica_of
 from lightning_dopt_command import BadInputError
 
 T = TypeVar("T")

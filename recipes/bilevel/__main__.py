@@ -51,8 +51,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer, seed_everythin
 
 from lightning_dopt import BilevelStrategy, ReplicaStrategy, Ring
 from lightning_dopt.bilevel import BilevelPlan, double_loop, dsoba, soba, sparkle
-from lightning_dopt.topology import SymmetricExponential
-from lightning_dopt.topology.base import Topology
+from lightning_dopt.topology import SymmetricExponential, Topology
 
 from ..options import Options
 from ..plots import log_scale

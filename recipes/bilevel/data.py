@@ -10,8 +10,8 @@ from lightning.pytorch import LightningDataModule
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ..loading import memory_loader
 from ..vision import files

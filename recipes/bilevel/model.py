@@ -11,7 +11,7 @@ from torch.nn import functional
 from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import BilevelModule
-from lightning_dopt._checks import check_float, check_int
+from lightning_dopt.tools import check_float, check_int
 
 from .data import Batch, TwoLevelData
 

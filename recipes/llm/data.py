@@ -14,9 +14,9 @@ from lightning.pytorch import LightningDataModule
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ..loading import memory_loader
 

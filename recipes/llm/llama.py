@@ -5,8 +5,8 @@ from __future__ import annotations
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lightning_dopt._checks import check_int
 from lightning_dopt.pipeline import Family, register_family
+from lightning_dopt.tools import check_int
 
 from .model import LanguageModel, rotary, rotate
 

@@ -30,7 +30,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt import ZerothOrderStrategy
-from lightning_dopt.files import FileError, lines
+from lightning_dopt.files import FileError, lines, read_table
 
 from ..options import Options
 
@@ -166,19 +166,26 @@ def tokens(model: str, rows: list[list[str]]) -> tuple[TensorDataset, list[int]]
 
 
 def questions(file: Path) -> list[list[str]]:
-    """Read lines with a question, a tab and the answer; a header and empty lines are left out.
+    """Read a table with the columns ``question`` and ``answer``, or lines with a question, a tab and the answer.
 
     Raises:
         FileError: the file cannot be read, or a line has another form.
     """
-    rows = []
-    for number, line in enumerate(lines(file), 1):
-        cells = [cell.strip() for cell in line.rstrip().split("\t")]
-        if any(cells) and [cell.lower() for cell in cells] != ["question", "answer"]:
-            if len(cells) != 2:
-                raise FileError(f"{file}, line {number}: must have a question, a tab and the answer")
-            rows.append([unquoted(cell) for cell in cells])
-    return rows
+
+    def columns(header: list[str]) -> list[int]:
+        names = [name.lower() for name in header]
+        return [names.index(name) for name in ("question", "answer")] if {"question", "answer"} <= set(names) else []
+
+    table = read_table(file, columns)
+    if chosen := columns(table.header):
+        rows = [(number, [cells[k].strip() for k in chosen if k < len(cells)]) for number, cells in table.rows]
+    else:
+        split = ((number, line.rstrip().split("\t")) for number, line in enumerate(lines(file), 1) if line.strip())
+        rows = [(number, [unquoted(cell.strip()) for cell in cells]) for number, cells in split]
+    for number, cells in rows:
+        if len(cells) != 2:
+            raise FileError(f"{file}, line {number}: must have a question, a tab and the answer")
+    return [cells for _, cells in rows]
 
 
 def unquoted(cell: str) -> str:

@@ -9,9 +9,9 @@ from lightning.pytorch import LightningDataModule
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_dopt._checks import check_choice, check_int
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.files import FileError
+from lightning_dopt.tools import check_choice, check_int
 
 from ..loading import memory_loader
 from .data import ByteWindows

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.data import rank_sampler
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ..loading import memory_loader
 from . import files

@@ -17,9 +17,9 @@ from torch.nn import functional
 from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy
 
-from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ..rates import planned_factor, rate_factor
 from ..sites import InputError, on_every_rank

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torchmetrics.classification import MulticlassAccuracy
 
-from lightning_dopt._checks import check_choice, check_float, check_int
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 Option = int | float | bool | str | list[int]
 

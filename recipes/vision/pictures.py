@@ -15,7 +15,7 @@ from timm.data import create_transform
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from lightning_dopt._checks import check_float, check_int
+from lightning_dopt.tools import check_float, check_int
 
 from ..sites import PAD, InputError, Shares, can_compare, gather, leave_process_group, on_every_rank
 from . import folders

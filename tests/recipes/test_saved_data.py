@@ -3,6 +3,7 @@
 import gzip
 import re
 import struct
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -154,5 +155,11 @@ def test_questions_of_the_modem_recipe(tmp_path):
     pytest.importorskip("transformers")
     from lightning_dopt.recipes.llm.modem import questions
 
-    file = write(tmp_path / "a.tsv", SAVED["utf-16"]('Question\tAnswer\n\n"Is ""a"" b?"\tno\n"a" or b?\tb\t\n'))
+    file = write(tmp_path / "a.tsv", SAVED["utf-16"]('\n"Is ""a"" b?"\tno\n"a" or b?\tb\t\n'))
     assert questions(file) == [['Is "a" b?', "no"], ['"a" or b?', "b"]]
+    assert questions(write(tmp_path / "a.csv", "Quiz\nAnswer;Id;Question\nno;1;Is it?\n")) == [["Is it?", "no"]]
+
+
+def test_recipes_import_nothing_private():
+    sources = (Path(__file__).parents[2] / "recipes").rglob("*.py")
+    assert not [file for file in sources if re.search(r"from lightning_dopt(\.\w+)*\._", file.read_text())]

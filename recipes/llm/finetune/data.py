@@ -15,11 +15,11 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_dopt._checks import check_float, check_int
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.resume.rank_files import RankFiles
+from lightning_dopt.tools import check_float, check_int
 
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
 from . import files, rows

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 from lightning_dopt.files import COMPRESSED, suffix, walk
-from lightning_dopt.files import first_line as first_line
 from lightning_dopt.lightning import rank_zero_warn
 
 from ...sites import InputError

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import zlib
-from pathlib import Path
 from typing import Any, Literal
 
 import torch
@@ -14,17 +13,17 @@ from torch.nn import functional
 from torchmetrics.text import Perplexity
 
 from lightning_dopt import export
-from lightning_dopt._checks import check_choice, check_float, check_int
 from lightning_dopt.export import causal_lm
+from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
 from lightning_dopt.pipeline.families import family_of
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
+from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ...rates import planned_factor, rate_factor
 from ...sites import InputError, gather
 from .data import TextData, another_run
 from .examples import IGNORED
-from .files import first_line
 from .samples import generate
 
 _RUN = "lightning_dopt.llm_finetune"
@@ -88,7 +87,7 @@ class CausalLM(LightningModule):
             )
         self.model, self.tokenizer = _load(self.name, lora, dtype)
         if chat_template is not None:
-            self.tokenizer.chat_template = Path(chat_template).expanduser().read_text(encoding="utf-8-sig")
+            self.tokenizer.chat_template = read_text(chat_template)
         config = self.model.config.get_text_config()
         self.max_context: int | None = getattr(config, "max_position_embeddings", None)
         if activation_checkpointing:
