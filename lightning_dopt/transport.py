@@ -90,7 +90,7 @@ class TwoPhase:
         compressor, memory = as_compressor(codec)
         self.size, self.rank, self.checksum_bytes = size, rank, checksum_bytes
         self.chunks = _chunks(compressor, memory, parts, shapes, like.dtype.itemsize, size)
-        self.results = [_repacked(chunk, results) for chunk in self.chunks] if results is not None else self.chunks
+        self.results = _repacked(self.chunks, results) if results is not None else self.chunks
         """The chunks in the second phase."""
         self.mine = self.chunks[rank]
         self.relay = memory.relay() if memory is not None else None
@@ -172,10 +172,11 @@ class TwoPhase:
         return self.loads[rank]
 
 
-def _repacked(chunk: Chunk, codec: Compressor) -> Chunk:
+def _repacked(chunks: Sequence[Chunk], codec: Compressor) -> list[Chunk]:
     """The same elements with another compressor."""
-    packing = Packing([(codec, [0])], [(chunk.last - chunk.first,)])
-    return Chunk(chunk.first, chunk.last, packing, packing.nbytes if chunk.nbytes else 0)
+    packing_of = cache(lambda length: Packing([(codec, [0])], [(length,)]))
+    packed = ((chunk, packing_of(chunk.last - chunk.first)) for chunk in chunks)
+    return [Chunk(chunk.first, chunk.last, packing, packing.nbytes if chunk.nbytes else 0) for chunk, packing in packed]
 
 
 def _decode(chunk: Chunk, payload: Tensor, seed: int, out: Tensor, weight: float) -> None:

@@ -62,6 +62,8 @@ def _file(given: str) -> str:
     # jsonargparse also takes a configuration as text, an address, `~/file` or `-`.
     if not re.fullmatch(r"[\w./][\w./-]*", given) or (Path(given).exists() and not Path(given).is_dir()):
         return given
+    if given.endswith(".ckpt") and Path(given).is_dir():
+        raise BadInputError(f"-c {given}: is a checkpoint; to continue a run from it, use --ckpt_path")
     in_checkout = re.fullmatch(r"recipes/(.*)\.yaml", given)  # as the head of each file says
     name = in_checkout[1] if in_checkout else given
     if name not in files():

@@ -19,7 +19,7 @@ QUICK = 2_500_000
 
 LEFT_OUT = (
     "by the closed formula for the long run, since this one is too large to follow step by step; "
-    "without buffers, validations and the end of training"
+    "without warm-up, buffers, validations and the end of training"
 )
 
 _STEP, _MESSAGE, _START = 10, 10, 2
@@ -91,7 +91,7 @@ def events(plan: Plan, n: int, shapes: Shapes, steps: int, unequal: bool) -> int
     """Estimate the work of a forecast from above. It follows one rank if all do the same, and else each."""
     alike = not unequal and all(_is_summed(sync, n) for sync in plan)
     ranks = 1 if alike else n
-    total = steps * ranks / 4
+    total = steps * max(ranks / 4, n / 32)  # the flags of a step have a byte for each rank
     for sync in plan:
         messages = _messages(sync, shapes)
         rate = sync.when.rate

@@ -144,7 +144,7 @@ def _with_class_path(key: str, value: str | dict[str, Any]) -> Any:
     if key == "strategy" and "." in name:  # a plain string would be read as a registered name
         return {"class_path": name}
     if name.lower() == "none" and key != "strategy" and not arguments:
-        return _path(Identity) if _KINDS.get(key) is Codec else None  # null may stand for a method's own codec
+        return _path(Identity) if key == "codec" else None  # null may stand for a method's own codec
     if not name.replace("-", "_").isidentifier() or name in ("None", "null"):  # a class path or None
         return value
     made = find(name, known)

@@ -18,6 +18,7 @@ _PLAINER = {
     r": Expected an? <class '(\w+)'>\. Got value: (.*)": r"=\2: must be of type \1",
     r"are required: (fit|validate|test|predict)\.": "are required: --",
     r"Expected a dot import path string: (\w+)": r"\1 must be a class path, such as project.models.\1",
+    r"Expected an instantiatable class, but \S+ is abstract": "has no name; write one that `dopt list` shows, as `name: ...`",
     r"Problem with given class_path '[\w.]*?(\w+)': the following arguments are required: (\w+)": r"\1 needs an argument, \2",
 }
 """Error texts of jsonargparse, and their replacements."""

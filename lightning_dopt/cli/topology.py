@@ -44,6 +44,8 @@ def show_topology(arguments: Sequence[str]) -> str:
 def _named(arguments: Sequence[str]) -> tuple[str, Callable[..., object], list[str]]:
     """Return the name and the class of the topology, and its options; a file stands for ``FromFile``."""
     first = "".join(arguments[:1])
+    if first in ("-h", "--help"):
+        print("usage: dopt topology FILE [options]   a matrix or a list of edges, as text, .npy or .json")
     if not first.startswith("-") and ("." in first or os.sep in first):
         return first, FromFile, [f"--path={first}", *arguments[1:]]
     return (*chosen("topology", arguments, dict(classes())), list(arguments[1:]))

@@ -16,6 +16,8 @@ from lightning_dopt.files import FileError, check_yaml, yaml_text
 from lightning_dopt_command import BadInputError
 
 _NUMBER = re.compile(r"[-+]?\d+(\.\d*)?([eE]\+?\d{1,2})?")
+_LONG = 16
+"""Lists of plain values are checked here from this length on: jsonargparse copies the whole list for each element."""
 _NEVER_NAMED_NONE = ("trainer.", "ckpt_path")
 """Options whose texts are paths and names of classes; for others, such as a reduction, ``none`` may be a value."""
 
@@ -35,7 +37,12 @@ class Tolerant(ArgumentParser):
 
     def _check_value_key(self, action: Any, value: Any, *args: Any, **kwargs: Any) -> Any:
         """Check a value of a file."""
-        return super()._check_value_key(action, _meant(value, _hint(action), action.dest), *args, **kwargs)
+        value = _meant(value, _hint(action), action.dest)
+        if isinstance(value, list) and len(value) >= _LONG and not (args[2:] or kwargs.get("append")):
+            lists = [kind for kind in _kinds(_hint(action)) if get_origin(kind) in (list, Sequence)]
+            with suppress(TypeError):
+                return _plain(value, lists[0] if len(lists) == 1 else object)
+        return super()._check_value_key(action, value, *args, **kwargs)
 
     def _get_values(self, action: Any, arg_strings: list[str]) -> Any:
         """Return a value of the command line."""
@@ -48,9 +55,27 @@ def _hint(action: Any) -> Any:
     return getattr(action, "_typehint", object)
 
 
+def _kinds(hint: Any) -> tuple[Any, ...]:
+    return get_args(hint) if get_origin(hint) in (Union, types.UnionType) else (hint,)
+
+
+def _plain(value: Any, hint: Any) -> Any:
+    """Return numbers or texts in nested lists as their type has them.
+
+    Raises:
+        TypeError: the type or the value is another one.
+    """
+    if isinstance(value, list) and get_origin(hint) in (list, Sequence) and get_args(hint):
+        (inner,) = get_args(hint)
+        return [_plain(entry, inner) for entry in value]
+    if hint in (int, float, str) and (type(value) is hint or (hint is float and type(value) is int)):
+        return hint(value)
+    raise TypeError
+
+
 def _meant(value: Any, hint: Any, option: str) -> Any:
     """Return the integer that ``1e4`` means, or the null that ``None`` means, if the type asks for it; else the value."""
-    kinds = get_args(hint) if get_origin(hint) in (Union, types.UnionType) else (hint,)
+    kinds = _kinds(hint)
     if isinstance(value, list):
         inner = [get_args(kind)[0] for kind in kinds if len(set(get_args(kind)) - {...}) == 1]
         return [_meant(entry, inner[0], option) for entry in value] if inner == [int] else value

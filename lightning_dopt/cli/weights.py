@@ -47,6 +47,7 @@ def _listed(text: str) -> list[float]:
 def _in_grid(grid: Grid, n: int) -> list[float]:
     """Return the numbers of a row, of a column, or of a column with the ranks or their names next to it."""
     rows, texts = grid.rows, grid.texts
+    _check_points(grid, n)
     if len(rows) == 2 and n != 2 and rows[0] == list(range(n)) and len(rows[1]) == n:  # a header of pandas
         return rows[1]
     if len(rows) == n + 1 and rows[0] == [0]:  # the same above a column
@@ -73,6 +74,15 @@ def _in_grid(grid: Grid, n: int) -> list[float]:
         raise ValueError(f"has several numbers in each of {n} rows; keep one column, or the ranks and one more")
     _check_names(grid, n)
     return [number for row in rows for number in row]
+
+
+def _check_points(grid: Grid, n: int) -> None:
+    """Refuse counts such as ``2.000`` next to ``500``, which would be read as 2 and 500."""
+    cells = re.findall(r"\d[\d.]*", " ".join(grid.texts))
+    pointed = [cell for cell in cells if "." in cell]
+    grouped = all(re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", cell) for cell in pointed)
+    if 0 < len(pointed) < n and grouped and all(number < 1000 for row in grid.rows for number in row):
+        raise ValueError(f"the point in {pointed[0]} may be decimal, or group digits; write counts without it")
 
 
 def _check_names(grid: Grid, n: int) -> None:

@@ -6,6 +6,7 @@ import io
 import json
 import re
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,8 @@ from lightning_dopt.files.numbers import NumberStyle, is_number
 from lightning_dopt.files.tables import split
 from lightning_dopt.files.text import File, FileError, first_line, lines, read_bytes, read_text, suffix
 
-_COMMENT = re.compile(r"^\s*(\"?#|%|//|sep=.\s*$).*|\s#.*|\s\{\}\s*$")  # networkx writes {} after each edge
+_COMMENT = re.compile(r"^\s*(\"?#(?!N/A|[A-Z/0]+[!?])|%|//|```|sep=.\s*$).*|\s#\s.*|\s\{\}\s*$")
+"""Comments, but not a spreadsheet's errors; fences of Markdown; the ``{}`` that networkx writes after each edge."""
 _WORD = re.compile(r'"[^"]*"|[^ \t\n]+')
 
 
@@ -28,7 +30,7 @@ class Grid:
     header: list[str] = field(default_factory=list)
     """The cells of the last line of text above the rows."""
     names: list[str] = field(default_factory=list)
-    """The text that each row begins with, if all do."""
+    """The first column of text, if there is one; others are left out."""
     texts: list[str] = field(default_factory=list)
     """Each row as it is written, if the file has lines."""
 
@@ -91,13 +93,15 @@ def _of_text(file: File, decimal: str | None) -> Grid:
     margin = min((next(k for k, cell in enumerate(cells) if cell) for cells in found.values()), default=0)
     found = {number: cells[margin:] for number, cells in found.items()}
     last = list(found.values())[-2:]
-    named = bool(last) and len(last[-1]) > 1 and not any(_is_value(cells[0]) for cells in last)
-    header: list[str] = []
-    for number, cells in list(found.items())[:-1]:
-        if not _is_title(cells, len(last[-1]), named):
-            break
-        header = found.pop(number)
-    names = [cells.pop(0) for cells in found.values()] if named else []
+    width = len(last[-1]) if last else 0
+    of_text = [k for k in range(width) if all(k < len(cells) and not _is_value(cells[k]) for cells in last)]
+    of_text = [k for k in of_text if len(of_text) < width and (k == 0 or last[-1][k])]
+    above = list(takewhile(lambda number: not _is_row(found[number], of_text), list(found)[:-1]))
+    start = max((number for number in above if _is_title(found[number], width, of_text)), default=0)
+    header = found.get(start, [])
+    found = {number: cells for number, cells in found.items() if number > start}
+    names = ["".join(cells[of_text[0] : of_text[0] + 1]) for cells in found.values()] if of_text else []
+    found = {number: [cell for k, cell in enumerate(cells) if k not in of_text] for number, cells in found.items()}
     delimiter = ";" if any(";" in texts[number] for number in found) else ""
     style = NumberStyle.of((cell for cells in found.values() for cell in cells), delimiter)
     if style.decimal is None and any("," in cell for cells in found.values() for cell in cells):
@@ -137,17 +141,28 @@ def _is_value(cell: str) -> bool:
     return is_number(cell) or cell.lower() in ("true", "false")
 
 
-def _is_title(cells: list[str], width: int, named: bool) -> bool:
-    """Check for a title or header above rows of ``width`` cells. A row with a mistyped number is none."""
-    numbers = [_is_value(cell) for cell in cells]
-    if all(numbers):
-        return named
-    words = [re.search(r"[^\W\d]{2}", cell) is not None for cell in cells]
-    if cells[0][:1].isdecimal() and not any(words):
-        return False
-    if len(cells) != width or not cells[0] or 2 * sum(numbers) < len(cells) - named:
+def _is_row(cells: list[str], of_text: list[int]) -> bool:
+    """Check for a row with numbers in all columns but those of text, and with a name if others have one."""
+    values = [cell for k, cell in enumerate(cells) if k not in of_text]
+    return bool(values) and all(map(_is_value, values)) and not (0 in of_text and _has_ranks(cells))
+
+
+def _has_ranks(cells: list[str]) -> bool:
+    """Check for a header with numbered columns, such as ``,0,1,2`` or ``rank,1,2,3``."""
+    if cells == ["", "0"]:
         return True
-    return not named and words[0]  # such as rank,0,1,2
+    labels = cells if cells[0].isdecimal() else cells[1:]
+    numbered = [{str(k) for k in range(first, first + len(labels))} for first in (0, 1)]
+    return set(labels) in numbered and len(labels) > (2 if cells[0] else 1)
+
+
+def _is_title(cells: list[str], width: int, of_text: list[int]) -> bool:
+    """Check for a title or header above rows of ``width`` cells. A row with a mistyped number is none."""
+    words = [re.search(r"[^\W\d]{2}", cell) is not None for cell in cells]
+    numbers = sum(map(_is_value, cells))
+    if _has_ranks(cells) or (not numbers and not cells[0][:1].isdecimal()):
+        return True
+    return any(words) and (len(cells) != width or 2 * numbers < width - len(of_text))
 
 
 def _number(cell: str, style: NumberStyle, place: str) -> float:

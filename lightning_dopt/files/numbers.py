@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+_PLAIN = {0x2212: "-"} | {0xFEE0 + ord(sign): sign for sign in "0123456789+-.,%"}
+"""The minus of typography, and the wide forms of East Asian keyboards."""
 _SPACED = re.compile(r"[-+]?\d{1,3}([ '\u2019\u00a0\u202f]\d{3})+([.,]\d*)?")
 _POINT = re.compile(r"[-+]?([1-9]\d{0,2}(,\d{3})+|\d*)(\.\d*)?([eE][-+]?\d+)?")
 _COMMA = re.compile(r"[-+]?([1-9]\d{0,2}(\.\d{3})+|\d*)(,\d*)?([eE][-+]?\d+)?")
@@ -57,7 +59,7 @@ def is_number(cell: str) -> bool:
 
 def _readings(cell: str) -> dict[str, float]:
     """Return the value of a cell for each decimal mark with which it is a number."""
-    text = cell.strip().replace("\u2212", "-")
+    text = cell.strip().translate(_PLAIN)
     if fraction := _FRACTION.fullmatch(text):
         return dict.fromkeys(".,", int(fraction[1]) / int(fraction[2]))
     divisor = 100 if text.endswith("%") else 1

@@ -13,7 +13,8 @@ from lightning_dopt.files.text import File, FileError, first_line, read_text
 
 _SafeLoader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _MERGE = "tag:yaml.org,2002:merge"
-_INDENT = re.compile(r"^[ \u00a0]+", re.MULTILINE)
+_INDENT = re.compile(r"^[ \u00a0]*(-[ \u00a0]+)?([\w.]+:[ \u00a0]+)?", re.MULTILINE)
+_FENCE = re.compile(r"^```(ya?ml)? *$", re.MULTILINE)
 
 
 class _PlainData(_SafeLoader):
@@ -43,8 +44,10 @@ def yaml_text(file: File) -> str:
         FileError: as :func:`lines` and :func:`check_yaml`, or the text is no YAML.
     """
     text = read_text(file, size=limits.CONFIG_BYTES + 1)
+    _check_size(text, str(file))
     if "\u00a0" in text:  # web pages indent with spaces that do not break
-        text = _INDENT.sub(lambda indent: " " * len(indent[0]), text)
+        text = _INDENT.sub(lambda indent: indent[0].replace("\u00a0", " "), text)
+    text = _FENCE.sub("", text)  # copied with an example
     text = re.sub(r"\n---\s*\Z", "\n", text)
     try:
         check_yaml(text, str(file))
@@ -64,12 +67,16 @@ def check_yaml(text: str, name: str) -> None:
         FileError: it is too large or too deep, or has a key twice with different values.
         yaml.YAMLError: it is no YAML.
     """
-    if len(text) > limits.CONFIG_BYTES or len(text.encode(errors="replace")) > limits.CONFIG_BYTES:
-        raise FileError(f"{name}: a configuration has at most {limits.CONFIG_BYTES // 10**6} MB")
+    _check_size(text, name)
     _check_extent(text, name)
     root = yaml.compose(text, _SafeLoader)
     if root is not None:
         _check_keys(root, name, (), {})
+
+
+def _check_size(text: str, name: str) -> None:
+    if len(text.encode(errors="replace")) > limits.CONFIG_BYTES:
+        raise FileError(f"{name}: a configuration has at most {limits.CONFIG_BYTES // 10**6} MB")
 
 
 def _check_extent(text: str, name: str) -> None:

@@ -52,6 +52,7 @@ def fit(tmp_path, monkeypatch, capsys):
 def test_files_and_those_that_they_name_are_read_however_they_are_saved(fit, tmp_path):
     write(tmp_path / "model.yaml", SAVED["utf-16"](CONFIG.rpartition("model: ")[2]))
     pasted = CONFIG.replace("\n  ", "\n\u00a0\u00a0").rpartition("{")[0] + "model.yaml\n---\n"
+    pasted = "```yaml\n" + pasted.replace("devices: ", "devices:\u00a0") + "```\n"
     assert fit(SAVED["utf-16"](pasted)) == fit(CONFIG)
 
 

@@ -9,6 +9,7 @@ import traceback
 from pathlib import Path
 
 import pytest
+import yaml
 
 from lightning_dopt import cli, limits
 from lightning_dopt.cli import large_runs
@@ -65,6 +66,18 @@ def test_a_configuration_beyond_a_limit(kind, tmp_path):
     assert said in output
 
 
+def test_a_large_graph_in_a_configuration(tmp_path):
+    links = [[(k - 1) % 1000, (k + 1) % 1000] for k in range(1000)]
+    strategy = f"{{name: gossip, topology: {{name: FromAdjacency, links: {links}}}}}"
+    write(
+        tmp_path / "a.yaml",
+        f"model: lightning.pytorch.demos.boring_classes.BoringModel\ntrainer: {{strategy: {strategy}}}",
+    )
+    status, output = capped(tmp_path, "fit -c a.yaml --print_config", seconds=15)
+    assert status == 0, output
+    assert yaml.safe_load(output)["trainer"]["strategy"]["init_args"]["topology"]["init_args"]["links"] == links
+
+
 def test_a_configuration_at_the_limits(tmp_path):
     deep = "[" * (limits.CONFIG_DEPTH - 1) + "]" * (limits.CONFIG_DEPTH - 1)
     found = read_yaml(write(tmp_path / "a.yaml", f"a: {deep}\nb: &b [{'1, ' * 999}]\nc: [{'*b, ' * 100}]"))
@@ -116,3 +129,9 @@ def test_the_closed_form_gives_the_steps_of_the_forecast(method, capsys, monkeyp
     assert large_runs.LEFT_OUT in by_formula
     assert large_runs.LEFT_OUT not in followed
     assert re.search("syncs per step.*", by_formula)[0] in followed
+
+
+def test_the_manual_states_the_limits():
+    page = (Path(__file__).parents[2] / "docs/reference/files.md").read_text()
+    stated = {name: int(value.replace(",", "")) for name, value in re.findall(r"\| `([A-Z_]+)` \| ([\d,]+) \|", page)}
+    assert stated == {name: getattr(limits, name) for name in limits.__all__ if name.isupper()}

@@ -34,6 +34,7 @@ RINGS = {
     "from_one.csv": "from,to\n1,2\n2,3\n3,4\n4,1\n",
     "networkx.edgelist": EDGES.replace("\n", " {}\n"),
     "pandas_edges.csv": ",source,target,weight\n0,0,1,1.0\n1,1,2,1.0\n2,2,3,1.0\n3,3,0,1.0\n",
+    "notes.csv": "```\nversion,3,\nsource,target,note\n0,1,ok\n1,2,ok\n2,3,slow\n3,0,ok\n```\n",
     "edges.json": "[[0, 1], [1, 2], [2, 3], [3, 0]]",
     "node_link.json": json.dumps({"edges": [{"source": k, "target": (k + 1) % 4} for k in range(4)]}),
 }
@@ -69,6 +70,9 @@ def test_rounded_thirds(tmp_path):
         (RING[:-8], "has 3 rows of 4 numbers"),
         ("0,1,,1\n" + RING[8:], "line 1: a cell is empty"),
         ("O 1\n" + EDGES[4:], "line 1: 'O' is no number"),
+        ("source,target\n,1\n1,2\n2,3\n3,0\n", "line 2: a cell is empty"),
+        ("source,target\nabout 0,1\n1,2\n2,3\n3,0\n", "line 2: 'about 0' is no number"),
+        ("#REF!,1\n1,2\n2,3\n3,0\n", "line 1: '#REF!' is no number"),
         ("0-1\n" + EDGES[4:], "line 1: '0-1' is no number"),
         ("0 1 1\n1 2 5\n2 3 1\n3 0 1\n", "all weigh the same, unlike in line 2"),
         ("0 1\n1 99999999999\n", "no edge of rank 2"),
@@ -110,6 +114,7 @@ def test_a_list_that_is_longer_than_a_file_name(capsys):
         ",0\n0,1000\n1,2000\n2,3000\n3,9000\n",
         "rank,samples\n3,9000\n0,1000\n1,2000\n2,3000\n",
         "site,samples\nNew York,1000\nRome,2000\nOslo,3000\nBern,9000\n",
+        "samples,site\n1000,Rome\n2000,Oslo\n3000,Bern\n9000,Riga\n",
         "site 1,1000\nsite 2,2000\nsite 3,3000\nsite 4,9000\n",
     ],
 )
@@ -128,6 +133,7 @@ def test_shares_however_they_are_written(content, tmp_path):
         ("1,200\n3,400\n", "has 2 lines for 4 ranks, if 1,200 is one number"),
         ("1,200\n2,400\n3,100\n4,500\n", "may be one number, or a rank and its weight"),
         ("rome 0,5\noslo 0,25\nbern 0,125\nriga 0,125\n", "commas may follow names, or stand within numbers"),
+        ("1.000\n2.000\n500\n3.000\n", "the point in 1.000 may be decimal"),
         ("1\n2\nthree\n4\n", "line 3: 'three' is no number"),
     ],
 )
