@@ -79,7 +79,7 @@ def rank_sampler(
         shuffle: whether each pass over the part is permuted.
         length: samples per rank and epoch (:func:`lightning_dopt.data.sampler.common_length`).
         poisson: batch size of the loader, to draw batches by Poisson sampling (:class:`~lightning_dopt.data.PoissonSampler`).
-            The draws are secret: ``seed`` does not affect them.
+            A private run draws from a secret, not from ``seed``.
 
     Raises:
         ValueError: a bad argument, fewer samples than ranks, or ``dirichlet`` or ``routed`` without one label per sample.
@@ -97,7 +97,9 @@ def rank_sampler(
     # Ranks need different permutations: with equal ones, parts of the same size would be read in the same order of positions.
     part, own_seed, samples = parts[replica], seed * replicas + replica, common_length(parts, length)
     if poisson is not None:
-        return PoissonSampler(part, poisson, length=samples)
+        sampler = PoissonSampler(part, poisson, own_seed, samples)
+        sampler.seeded = False  # all ranks know the seed of the partition
+        return sampler
     return PartitionSampler(part, own_seed, shuffle, samples)
 
 
@@ -117,8 +119,8 @@ class PartitionedDataModule(LightningDataModule):
         length: samples per rank and epoch: the ``mean`` size of the parts, the ``shortest`` or the ``longest``.
         labels: name of the training set's attribute with the labels, for ``dirichlet``, or the routes, for
             ``routed``; ``None`` tries ``targets`` and ``labels``, and the second tensor of a ``TensorDataset``.
-        poisson: draw batches by Poisson sampling, for :class:`~lightning_dopt.callbacks.DifferentialPrivacy`. The draws are
-            secret: ``seed`` does not affect them.
+        poisson: draw batches by Poisson sampling, for :class:`~lightning_dopt.callbacks.DifferentialPrivacy`. That draws
+            from a secret, not from ``seed``.
 
     Raises:
         ValueError: a bad argument. When the loader is created: a training loader that is not one map-style ``DataLoader``

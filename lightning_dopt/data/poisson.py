@@ -26,8 +26,8 @@ class PoissonSampler(PartitionSampler):
     Args:
         indices: this rank's samples, shape (n,), which no other rank uses.
         batch_size: samples in a batch, as in the loader, fewer than ``n``.
-        seed: ``None`` draws from a new secret of this process in every pass. A seed repeats the draws; who knows it knows which
-            samples were used, so ``DifferentialPrivacy`` counts each step as one on all samples.
+        seed: of the draws; ``None`` draws from a new secret of this process in every pass, and in a private run so does the
+            default. Who knows another seed knows the batches, so ``DifferentialPrivacy`` counts each as a step on all samples.
         length: samples per epoch, rounded up to whole batches; ``None`` is the size of the part.
 
     Raises:
@@ -38,13 +38,13 @@ class PoissonSampler(PartitionSampler):
     """
 
     def __init__(
-        self, indices: Tensor | Sequence[int], batch_size: int, seed: int | None = None, length: int | None = None
+        self, indices: Tensor | Sequence[int], batch_size: int, seed: int | None = 0, length: int | None = None
     ) -> None:
         super().__init__(indices, 0 if seed is None else seed, length=length)
-        self.seeded = seed is not None
-        """Whether the draws follow from a seed that was given."""
-        self.repeat_with: int | None = None
-        """Takes the place of the secret in a run that ``DifferentialPrivacy(seed=...)`` makes repeatable."""
+        self.seeded = bool(seed)
+        """Whether a seed was chosen for the draws, which a private run then keeps."""
+        self.secret = seed is None
+        """Whether no other process can repeat the draws."""
         self._secret = secrets.randbits(128)
         size = len(self.indices)
         self.batch_size = check_int("PoissonSampler", "batch_size", batch_size, 1)
@@ -54,10 +54,11 @@ class PoissonSampler(PartitionSampler):
         self.rate = _rate(size, batch_size)
         """Probability with which a sample is in a batch."""
 
-    @property
-    def secret(self) -> bool:
-        """Whether no other process can repeat the draws."""
-        return not self.seeded and self.repeat_with is None
+    def hide(self, seed: int | None = None) -> None:
+        """Draw from a secret from now on or, to repeat an experiment, from ``seed``; unless a seed was chosen."""
+        if not self.seeded:
+            self.secret = seed is None
+            self.seed = self.seed if seed is None else seed
 
     def __iter__(self) -> Iterator[int]:
         # New in each pass: ranks that were forked, a second fit and a repeated epoch must not draw the same batches.
@@ -80,8 +81,7 @@ class PoissonSampler(PartitionSampler):
 
     def _draw(self, batch: int) -> tuple[Tensor, Tensor]:
         """The smallest of one seeded uniform number for each sample, and their positions. Those below the rate are drawn."""
-        seed = self.seed if self.repeat_with is None or self.seeded else self.repeat_with
-        generator = torch.Generator().manual_seed(key(seed, self.epoch, batch))
+        generator = torch.Generator().manual_seed(key(self.seed, self.epoch, batch))
         numbers = torch.rand(len(self.indices), generator=generator, dtype=torch.float64)
         smallest = numbers.topk(self.batch_size, largest=False)
         return smallest.values, smallest.indices

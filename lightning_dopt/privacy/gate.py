@@ -105,10 +105,10 @@ class Gate:
     # ------------------------------------------------------------------ samples
 
     def _loader(self, process: Call, loader: Any) -> Any:
-        """Let a run with a seed repeat its draws, too, before Lightning fetches the first batch."""
-        sampler, seed = getattr(loader, "sampler", None), self.mechanism.options.seed
+        """Hide the draws of a training loader, before Lightning fetches its first batch."""
+        sampler, seed = getattr(getattr(loader, "batch_sampler", None), "sampler", None), self.mechanism.options.seed
         if isinstance(sampler, PoissonSampler):
-            sampler.repeat_with = None if seed is None else key(seed, self.trainer.global_rank)
+            sampler.hide(None if seed is None else key(seed, self.trainer.global_rank))
         return process(loader)
 
     def _validation_start(self, start: Call) -> None:

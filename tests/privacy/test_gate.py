@@ -303,7 +303,7 @@ def test_a_reloaded_loader_is_checked() -> None:
 def test_a_known_seed_counts_as_no_sampling() -> None:
     callback = private(noise_multiplier=2.0, at_once=32)
     with pytest.warns(match=r"PoissonSampler\(seed=...\)"):
-        run(callback, data=poisson(seed=0))
+        run(callback, data=poisson(seed=3))
     assert callback.epsilon == pytest.approx(spent(2.0, 1.0, 6, 1e-3))
 
 
@@ -315,8 +315,11 @@ def test_noise_from_a_seed_protects_nothing() -> None:
     assert float(metrics["privacy/nominal_epsilon"]) == pytest.approx(spent(2.0, data.sampler.rate, 6, 1e-3))
 
 
-def test_no_two_passes_draw_the_same_batches() -> None:
-    sampler = poisson().sampler
+def test_no_two_passes_of_a_private_run_draw_the_same_batches() -> None:
+    data = poisson()
+    sampler = data.sampler
+    assert list(sampler) == list(sampler)  # outside a private run
+    run(private(at_once=32), data=data, max_steps=1)
     passes = set()
     for _ in range(3):
         torch.manual_seed(0)

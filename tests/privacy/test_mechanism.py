@@ -208,7 +208,7 @@ def test_poisson_sampling(seed: int | None) -> None:
 # ---------------------------------------------------------------------- the budget
 
 
-def poisson(samples: int = 64, batch: int = 32, seed: int | None = None) -> DataLoader:
+def poisson(samples: int = 64, batch: int = 32, seed: int = 0) -> DataLoader:
     data = regression(samples).dataset
     return DataLoader(data, batch_size=batch, sampler=PoissonSampler(range(samples), batch, seed))
 
