@@ -125,6 +125,8 @@ def _is_refusal(error: Exception) -> bool:
         return True
     where = traceback.extract_tb(error.__traceback__)[-1]
     folders = Path(where.filename).parents
+    if _STRATEGIES.parent / "privacy" in folders and (where.line or "").startswith("raise "):
+        return True
     always = (_STRATEGIES / "resume", _STRATEGIES / "sites", _STRATEGIES.parent / "sites")
     return any(folder in folders for folder in always) or (
         _STRATEGIES in folders and (where.line or "").startswith("raise ValueError")

@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from lightning_dopt.callbacks import DifferentialPrivacy
-from lightning_dopt.cli import main
+from lightning_dopt.cli import BadInputError, main
+from lightning_dopt.cli.training import train
 from lightning_dopt.comm import plain
 from lightning_dopt.privacy.budget import Budget
 from tests.support.tiny_lm import finetune, save_chats, save_model
@@ -38,6 +39,14 @@ def test_the_configuration_spends_its_budget(llama: str, tmp_path: Path, monkeyp
     assert (steps, rate < 1) == (2, True)
     assert 7.8 < budget.epsilon() <= 8
     assert all(".lora_" in name and value.any() for name, value in saved["state_dict"].items())
+
+
+def test_the_command_refuses_in_one_line(llama: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    options = f"--model.name {llama} --data.path {save_chats(tmp_path / 'chats.jsonl', range(20))} --data.batch_size 16"
+    short = "--trainer.accelerator cpu --trainer.devices 1 --trainer.strategy auto --trainer.accumulate_grad_batches 2"
+    with pytest.raises(BadInputError, match="each batch of a PoissonSampler is a step"):
+        train(["fit", "-c", "llm/private", *options.split(), *short.split()])
 
 
 def test_sites_tell_each_other_nothing_that_depends_on_an_example(llama: str, tmp_path: Path) -> None:
