@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from lightning_dopt._random import forked_random
 from lightning_dopt.comm import plain
@@ -51,11 +53,18 @@ def parameter_counts(units: Sequence[Unit]) -> list[float]:
     return [float(sum(p.numel() for p in module.parameters())) for _, module in units]
 
 
-def measured_times(model: nn.Module, units: Sequence[Unit], example: Tensor, repeats: int = REPEATS) -> list[float]:
+def measured_times(
+    model: nn.Module,
+    units: Sequence[Unit],
+    example: Tensor,
+    repeats: int = REPEATS,
+    *,
+    device: torch.device | None = None,
+) -> list[float]:
     """Time the forward and backward of each unit in seconds, on the inputs that it gets in the model; the fastest run counts.
 
     Buffers, random number generators and gradients are unchanged afterwards. With ``torch.distributed`` initialized, the times
-    of rank 0 are broadcast, so all ranks must call this.
+    of rank 0 are broadcast, so all ranks must call this. With ``device``, a copy of one unit at a time is timed there.
     """
     calls: dict[str, list[tuple[Any, Any]]] = {name: [] for name, _ in units}
     with _unchanged(model, example):
@@ -66,12 +75,19 @@ def measured_times(model: nn.Module, units: Sequence[Unit], example: Tensor, rep
         finally:
             for handle in handles:
                 handle.remove()
-        times = [
-            min(sum(_seconds(module, *call) for call in calls[name]) for _ in range(repeats)) for name, module in units
-        ]
+        with forked_random(device or example.device):
+            times = [_fastest(module, calls[name], repeats, device or example.device) for name, module in units]
     if dist.is_available() and dist.is_initialized():
         times = plain.broadcast(times, 0)
     return times
+
+
+def _fastest(module: nn.Module, calls: list[tuple[Any, Any]], repeats: int, device: torch.device) -> float:
+    """The shortest time of all calls of a unit on a device."""
+    if any(tensor.device != device for tensor in tensors(calls)):
+        module = copy.deepcopy(module).to(device)
+        calls = tree_map_only(Tensor, lambda tensor: tensor.to(device), calls)
+    return min(sum(_seconds(module, *call) for call in calls) for _ in range(repeats))
 
 
 def _recorder(calls: list[tuple[Any, Any]]) -> Callable[[nn.Module, Any, Any], None]:

@@ -38,6 +38,11 @@ def samples(batch: Any) -> int:
     return sizes[0]
 
 
+def first_samples(batch: Any, count: int) -> Any:
+    """Return a batch with only its first samples."""
+    return _part(batch, 0, count)
+
+
 def tensors(batch: Any) -> Iterator[Tensor]:
     """All tensors in a batch."""
     if isinstance(batch, Tensor):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import Literal
 
+import torch
 from torch import Tensor, nn
 
 from lightning_dopt._checks import check_choice, check_int
@@ -28,6 +29,8 @@ def cut(
     balance: Balance = "parameters",
     example: Tensor | None = None,
     how: How = "auto",
+    *,
+    device: torch.device | None = None,
 ) -> list[Stage]:
     """Cut a model into stages. Nothing is copied: the stages share the model's modules.
 
@@ -36,7 +39,7 @@ def cut(
 
     * ``"sequential"``: an ``nn.Sequential`` without hooks. Nested ones are cut, too.
     * ``"blocks"``: a model of a known :class:`~lightning_dopt.pipeline.Family`, which has a list of blocks with modules before
-      and after it: LLaMA of Hugging Face, and classes passed to ``register_family``.
+      and after it: LLaMA and GPT-2 of Hugging Face, and classes passed to ``register_family``.
     * ``"trace"``: all other models. The model's forward is traced with ``torch.fx``. Modules that contain no cut stay whole.
       Skip connections that cross a cut are packed into one tensor together with the activation.
 
@@ -49,6 +52,7 @@ def cut(
             ``example``. With ``torch.distributed`` initialized, all ranks use the times of rank 0, and all must call this.
         example: An input of the model, for ``balance="time"`` and for traced models if several tensors cross a cut.
         how: One of the three kinds; ``"auto"`` uses the first that fits.
+        device: Where times are measured, with a copy of one module at a time; ``None`` measures where the model is.
 
     Raises:
         ValueError: Not exactly one of ``stages`` and ``at``; more stages than modules; an unknown or misplaced cut; the model
@@ -67,8 +71,10 @@ def cut(
         count = check_int("cut", "stages", stages, 1)
         if count > len(units):
             raise ValueError(f"cut(stages={count!r}): the model has only {len(units)} modules")
-        timed = balance == "time" and example is not None
-        starts = balanced(measured_times(model, units, example) if timed else parameter_counts(units), count)  # type: ignore[arg-type]
+        if balance == "time" and example is not None:
+            starts = balanced(measured_times(model, units, example, device=device), count)
+        else:
+            starts = balanced(parameter_counts(units), count)
     made = list(build(starts))
     check_buffers(made)
     return made

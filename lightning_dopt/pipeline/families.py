@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from importlib import import_module
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from lightning_dopt.pipeline.stage import Stage, Unit
@@ -27,6 +28,9 @@ class Family:
         after: Names of the modules that run after them, in order.
         arguments: Arguments always passed to the forward, such as ``{"use_cache": False}``.
         output: Converts the output of the last module to the model's return value; ``None`` returns it unchanged.
+        added: Names of modules with an output that is added to that of the first module, such as position embeddings. They
+            belong to the first stage, and return zero in the others.
+        hidden: The argument of the forward that takes a hidden state, such as ``"inputs_embeds"``, if the first one cannot.
     """
 
     blocks: str
@@ -34,6 +38,9 @@ class Family:
     after: tuple[str, ...]
     arguments: Mapping[str, Any] = field(default_factory=dict)
     output: Callable[[Tensor], Any] | None = None
+    _: KW_ONLY
+    added: tuple[str, ...] = ()
+    hidden: str | None = None
 
 
 def _with_logits(logits: Tensor) -> Any:
@@ -49,6 +56,15 @@ _FAMILIES: dict[str, Family] = {
         "model.layers", ("model.embed_tokens",), ("model.norm", "lm_head"), {"use_cache": False}, _with_logits
     ),
     "transformers.LlamaModel": Family("layers", ("embed_tokens",), ("norm",), {"use_cache": False}, _with_hidden_state),
+    "transformers.GPT2LMHeadModel": Family(
+        "transformer.h",
+        ("transformer.wte", "transformer.drop"),
+        ("transformer.ln_f", "lm_head"),
+        {"use_cache": False},
+        _with_logits,
+        added=("transformer.wpe",),
+        hidden="inputs_embeds",
+    ),
 }
 
 
@@ -73,9 +89,13 @@ class BlockStage(Stage):
 
     def __init__(self, model: nn.Module, family: Family, units: Sequence[Unit], names: Sequence[str]) -> None:
         super().__init__(names)
+        first = units[0][0] in names
         self.model = _with_only(model, family, {name for name, _ in units} - set(names))
+        for name in () if first else family.added:
+            _put(self.model, name, _Zero())
+        self.hidden = None if first else family.hidden
         self.arguments, self.output = dict(family.arguments), family.output
-        self.shells = ["", family.blocks, *_parents({family.blocks, *family.before, *family.after})]
+        self.shells = ["", family.blocks, *_parents(family)]
         """Containers of the model that are copied here with only a part of their modules."""
 
     def forward(self, x: Tensor) -> Tensor:
@@ -83,7 +103,8 @@ class BlockStage(Stage):
         mode = self.model.get_submodule(self.names[0]).training  # shared with the model, whose mode it follows
         for name in self.shells:
             self.model.get_submodule(name).training = mode
-        output = self.model(x, **self.arguments)
+        args, named = ((x,), {}) if self.hidden is None else ((), {self.hidden: x})
+        output = self.model(*args, **named, **self.arguments)
         found: Tensor = output if isinstance(output, Tensor) else output[0]
         return found
 
@@ -96,10 +117,18 @@ class BlockStage(Stage):
         return name.partition(".")[2]
 
 
+class _Zero(nn.Module):
+    """Stands for a module with an output that an earlier stage has added."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return a zero that changes neither the shape nor the dtype of a sum."""
+        return torch.zeros((), device=x.device)
+
+
 def _with_only(model: nn.Module, family: Family, gone: set[str]) -> nn.Module:
     """Return a shallow copy without some of its units; the other units are shared with the model."""
     hollow = _shallow(model)
-    for path in _parents({family.blocks, *family.before, *family.after}):
+    for path in _parents(family):
         _put(hollow, path, _shallow(hollow.get_submodule(path)))
     for name in gone - {f"{family.blocks}.{k}" for k, _ in model.get_submodule(family.blocks).named_children()}:
         _put(hollow, name, nn.Identity())
@@ -109,8 +138,9 @@ def _with_only(model: nn.Module, family: Family, gone: set[str]) -> nn.Module:
     return hollow
 
 
-def _parents(names: set[str]) -> list[str]:
-    """The modules that contain these, outer ones first."""
+def _parents(family: Family) -> list[str]:
+    """The modules that contain those of a family, outer ones first."""
+    names = {family.blocks, *family.before, *family.after, *family.added}
     return sorted({".".join(name.split(".")[:k]) for name in names for k in range(1, name.count(".") + 1)})
 
 

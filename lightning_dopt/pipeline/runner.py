@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,11 +20,13 @@ from lightning_dopt.pipeline.links import Link, Memory, MessageInfo, Plain, Spec
 from lightning_dopt.pipeline.messages import DIMENSIONS, DTYPES, KINDS, header_of, read_header, tag
 from lightning_dopt.pipeline.p2p import P2P, Comm
 from lightning_dopt.pipeline.program import Action, Program, last_actions
+from lightning_dopt.pipeline.shares import Seeded
 from lightning_dopt.pipeline.stage import StageWithHead
 from lightning_dopt.pipeline.sums import GradientSums
 
 Loss = Callable[[Tensor, Any], Tensor]
 Context = Callable[[], AbstractContextManager[Any]]
+Weigh = Callable[[Loss, Any, int, Sequence[Any], Seeded], Tensor]
 
 
 @dataclass
@@ -80,6 +83,8 @@ class Runner:
         """Converts the output of the last stage to the model's return value."""
         self.own_loss: Loss = loss
         """The loss behind an auxiliary head, for stages with losses of their own."""
+        self.weigh: Weigh | None = None
+        """Computes the weighted loss of a micro-batch in training, see ``LossShares.weighted``; ``None`` weighs by samples."""
         self.step = 0
         self.draws = 0
         """Number of new batches so far."""
@@ -249,11 +254,9 @@ class Runner:
             return self.stages[pipe, stage](x)
 
     def _loss_of(self, y: Tensor, m: int, run: _Pass) -> Tensor:
-        """The loss of a micro-batch, weighted by its share of the samples."""
+        """The share of a micro-batch in the loss."""
         assert run.loss is not None
-        device = next(tensors(run.parts[m])).device
-        with self.context(), _random(self.seed, self.draws, self.program.stages, m, device):
-            return run.loss(self.finish(y), run.parts[m]) * run.weights[m]
+        return self._weighted(run.loss, self.finish(y), m, run)
 
     def _own_loss(self, pipe: int, stage: int, m: int, y: Tensor, run: _Pass) -> Tensor:
         """The loss behind the auxiliary head of a stage, weighted like that of the model."""
@@ -261,20 +264,30 @@ class Runner:
         if not isinstance(held, StageWithHead):
             raise ValueError(f"stage {stage}: has no auxiliary head, which schedule 'local' needs")
         device = next(tensors(run.parts[m])).device
-        with self.context():
-            with _random(self.seed, self.draws, self.program.stages + 1 + stage, m, device):
-                output = held.head(y)
-            with _random(self.seed, self.draws, self.program.stages, m, device):
-                return self.own_loss(output, run.parts[m]) * run.weights[m]
+        with self.context(), _random(self.seed, self.draws, self.program.stages + 1 + stage, m, device):
+            output = held.head(y)
+        return self._weighted(self.own_loss, output, m, run)
+
+    def _weighted(self, loss: Loss, output: Any, m: int, run: _Pass) -> Tensor:
+        if self.weigh is not None and run.train:
+            return self.weigh(loss, output, m, run.parts, partial(self._in_step, run))
+        with self._in_step(run, m):
+            return loss(output, run.parts[m]) * run.weights[m]
 
     def _input(self, m: int, run: _Pass) -> Tensor:
-        """The input of the model. The random numbers are those of :meth:`_loss_of`, which runs the same code again."""
+        """The input of the model."""
         if run.loss is None:
             whole: Tensor = run.parts[m]
             return whole
+        with self._in_step(run, m):
+            return self.inputs(run.parts[m])
+
+    @contextmanager
+    def _in_step(self, run: _Pass, m: int) -> Iterator[None]:
+        """The context of the input and the loss of a micro-batch. Both may run the same code, so they draw the same numbers."""
         device = next(tensors(run.parts[m])).device
         with self.context(), _random(self.seed, self.draws, self.program.stages, m, device):
-            return self.inputs(run.parts[m])
+            yield
 
     def _backward(self, action: Action, run: _Pass) -> None:
         pipe, stage, m = action.cell

@@ -182,3 +182,42 @@ def _mode(model: nn.Module, training: bool) -> Iterator[None]:
     finally:
         for module, was in before:
             module.training = was
+
+
+class Unchanged:
+    """Notices when a traced model would compute something else than its graph, because an attribute of it has changed.
+
+    Args:
+        model: The model, as it was traced.
+        at: As for :func:`trace`.
+    """
+
+    def __init__(self, model: nn.Module, at: Sequence[str]) -> None:
+        self.model, self.at = model, at
+        self._opened = {name: model.get_submodule(name) for name in ["", *_opened(model, at)]}
+        self._graph, self._seen = str(trace(model, at)), self._attributes()
+
+    def _attributes(self) -> dict[str, Any]:
+        return {
+            f"{path}.{name}".lstrip("."): value
+            for path, module in self._opened.items()
+            for name, value in vars(module).items()
+            if isinstance(value, int | float | str | None) and name != "training" and not name.startswith("_")
+        }
+
+    def changed(self) -> list[str]:
+        """The names of attributes with other values than at the last :meth:`check`."""
+        return [name for name, value in self._attributes().items() if value != self._seen.get(name)]
+
+    def check(self) -> None:
+        """Trace the model again.
+
+        Raises:
+            ValueError: its graph has changed.
+        """
+        if str(trace(self.model, self.at)) != self._graph:
+            raise ValueError(
+                f"the forward of {type(self.model).__name__} depends on {' or '.join(map(repr, self.changed()))}, which has "
+                "changed since it was cut; move that choice into a module that is not cut"
+            )
+        self._seen = self._attributes()

@@ -187,10 +187,14 @@ def test_models_that_cannot_be_trained_so_are_refused(gpt2: str, chats: str, tmp
     tokenizer().save_pretrained(tmp_path / "bert")
     with pytest.raises(ValueError, match="would see the tokens that it predicts"):
         CausalLM(str(tmp_path / "bert"))
+    sizes = {"vocab_size": 259, "hidden_size": 12, "ffn_dim": 8, "num_hidden_layers": 1}
+    transformers.OPTForCausalLM(transformers.OPTConfig(**sizes)).save_pretrained(tmp_path / "opt")
+    tokenizer().save_pretrained(tmp_path / "opt")
 
     def job(rank):
-        with pytest.raises(BadInputError, match="a pipeline cannot cut GPT2LMHeadModel"):
-            finetune(gpt2, chats, "pipeline", 2)
+        with pytest.raises(BadInputError, match="a pipeline cannot cut OPTForCausalLM"):
+            finetune(str(tmp_path / "opt"), chats, "pipeline", 2)
+        assert finetune(gpt2, chats, "pipeline", 2, {"lora": 2}, max_steps=1).global_step == 1
 
     on_ranks(job)
 

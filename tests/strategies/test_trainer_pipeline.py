@@ -23,6 +23,7 @@ from lightning_dopt import Drifted, Int4, PipelineStrategy, Plan, ReplicaStrateg
 from lightning_dopt.pipeline import AQSGD, Clapping, Direct, Replay, SimulatedPipeline, cut, one_f_one_b
 from lightning_dopt.pipeline.torch_schedules import available
 from lightning_dopt.strategies.base import strategy as base
+from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.lazy import LazyBatches
 from lightning_dopt.strategies.pipeline.replicas import MEAN_GRADIENT
 from lightning_dopt.strategies.processes.watch import Watch
@@ -223,7 +224,7 @@ def test_before_and_after_a_fit(tmp_path: Path) -> None:
     def job(rank: int) -> Any:
         first, module = fresh(whole_at_end=False), Classifier()
         first.fit(module, data(), data(8, 5))
-        apart = {name: bool(p.isnan().any()) for name, p in module.named_parameters()}
+        apart = {name: is_absent(p) for name, p in module.named_parameters()}
         tested = first.test(module, data(8, 5), verbose=False)[0]
         path = tmp_path / "apart.ckpt"
         first.save_checkpoint(path)

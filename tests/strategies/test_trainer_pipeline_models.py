@@ -15,6 +15,7 @@ from lightning_dopt import PipelineStrategy
 from tests.support.trainer_tools import on_ranks, quiet
 
 pytestmark = pytest.mark.trainer
+DECODERS = ("llama", "gpt2")
 
 
 def network(kind: str) -> nn.Module:
@@ -28,6 +29,12 @@ def network(kind: str) -> nn.Module:
         )  # fmt: skip
         model: nn.Module = transformers.LlamaForCausalLM(config)
         return model
+    if kind == "gpt2":
+        import transformers
+
+        none = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 0, "eos_token_id": 0}
+        sizes = {"vocab_size": 20, "n_positions": 8, "n_embd": 16, "n_layer": 3, "n_head": 2}
+        return transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, **none))
     import timm
 
     if kind == "vit":
@@ -49,7 +56,9 @@ class Wrapped(LightningModule):
     def _loss(self, batch: Any) -> Tensor:
         x, y = batch
         output = self.model(x)
-        return nn.functional.cross_entropy(output.logits.flatten(0, 1) if self.kind == "llama" else output, y.flatten())
+        return nn.functional.cross_entropy(
+            output.logits.flatten(0, 1) if self.kind in DECODERS else output, y.flatten()
+        )
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         return self._loss(batch)
@@ -65,7 +74,7 @@ def data(kind: str) -> DataLoader[Any]:
     g = torch.Generator().manual_seed(1)
     words = torch.randint(20, (16, 7), generator=g)
     images = torch.randn(16, 3, 32, 32, generator=g, dtype=torch.float64)
-    tensors = (words[:, :-1], words[:, 1:]) if kind == "llama" else (images, torch.randint(10, (16,), generator=g))
+    tensors = (words[:, :-1], words[:, 1:]) if kind in DECODERS else (images, torch.randint(10, (16,), generator=g))
     return DataLoader(TensorDataset(*tensors), batch_size=8)
 
 
@@ -85,14 +94,14 @@ def job(kinds: list[tuple[str, Any]], rank: int) -> list[tuple[float, dict[str, 
 
 
 def test_published_models_train_in_stages() -> None:
-    """A vision transformer, a residual network and a decoder with tied weights, with a schedule of torch's engine each."""
+    """A vision transformer, a residual network and two decoders with tied weights, with a schedule of torch's engine each."""
     pytest.importorskip("timm")
     quiet()
     kinds = [("vit", "1f1b"), ("resnet", "interleaved")]
     try:
         import transformers  # noqa: F401
 
-        kinds.append(("llama", "gpipe"))
+        kinds += [("llama", "gpipe"), ("gpt2", "interleaved")]
     except ImportError:
         pass
     for (kind, _), (error, parameters) in zip(kinds, on_ranks(partial(job, kinds), 2)[0], strict=True):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -12,8 +13,8 @@ from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.heads import give_optimizer_state, take_optimizer_state
+from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
-from lightning_dopt.strategies.pipeline.stages import is_placeholder
 from lightning_dopt.strategies.resume import ExactResume, whole_files
 from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.resume import ordinary
@@ -61,10 +62,21 @@ class PipelineCheckpoints:
         """The state dict of the whole model on the rank that writes it. Collective."""
         s = self.strategy
         assert s.parts is not None
-        if s.replicas is None or self._final is not None or s.replicas.consensus.shown:
-            return s.parts.state_dict()
-        with s.replicas.consensus.model():
-            return copied(s.parts.state_dict())
+        with self.mean_model() as swapped:
+            state = s.parts.state_dict()
+            if swapped or s.root_device.type != "cpu":  # no device has room for the model that is loaded from it
+                state.update(copied({name: value for name, value in state.items() if _is_here(value)}, "cpu"))
+            return state
+
+    @contextmanager
+    def mean_model(self) -> Iterator[bool]:
+        """Within the block, this rank's stages are the mean of all replicas. Yields whether they change after it. Collective."""
+        replicas = self.strategy.replicas
+        if self.strategy.driver is None or replicas is None or self._final is not None or replicas.consensus.shown:
+            yield False
+        else:
+            with replicas.consensus.model():
+                yield True
 
     def optimizer_state(self, optimizer: Optimizer) -> State:
         """An optimizer's state for the whole model on the rank that writes it, elsewhere this rank's part. Collective."""
@@ -119,8 +131,7 @@ class PipelineCheckpoints:
         s = self.strategy
         if s.replicas is None:
             return None
-        assert s.parts is not None
-        own = s.replicas.own_state(s.parts.module, s.parts.foreign)
+        own = s.replicas.own_state()
         return own | {"optimizer_states": copied([_private.unwrap_optimizer(o).state_dict() for o in s.optimizers])}
 
     # ------------------------------------------------------------------ restore
@@ -149,7 +160,6 @@ class PipelineCheckpoints:
         self._restored = {**mine, "written_by": pointer["pipeline"], "path": path}
         main["loops"] = mine["loops"]
         if mine["replica"] is not None:
-            main["state_dict"] = {**main["state_dict"], **mine["replica"]["weights"]}
             main["optimizer_states"] = mine["replica"]["optimizer_states"]
         self.resume.load_state(mine["resume"], main)
         return main
@@ -170,6 +180,9 @@ class PipelineCheckpoints:
         s.steps = int(state["steps"])
         s.pipeline.ledger.load_state_dict(state["ledger"])
         if state["replica"] is not None and s.replicas is not None:
+            # Not through the main state dict, in which the user's hooks may rename keys.
+            s.replicas.module.load_state_dict(state["replica"]["weights"], strict=False)
+            s.replicas.reconnect()
             s.replicas.engine.load_state_dict(state["replica"]["engine"])
         heads = state.get("heads", {"weights": {}, "optimizer": {}})
         self._heads_moments = heads["optimizer"]
@@ -204,7 +217,7 @@ class PipelineCheckpoints:
 
 
 def _is_here(tensor: torch.Tensor) -> bool:
-    return not is_placeholder(tensor)
+    return not is_absent(tensor)
 
 
 def forget(optimizer: Optimizer, kept: list[torch.nn.Parameter]) -> None:

@@ -40,6 +40,7 @@ class PipelineOptions(Protocol):
     plan: Plan | None
     outputs: Literal["all", "last"]
     whole_at_end: bool
+    check_loss: bool
     seed: int
 
 
@@ -65,6 +66,7 @@ def check_options(options: PipelineOptions) -> None:
     check_int(NAME, "num_microbatches", o.num_microbatches, 1)
     check_int(NAME, "seed", o.seed, 0)
     check_flag(NAME, "whole_at_end", o.whole_at_end)
+    check_flag(NAME, "check_loss", o.check_loss)
     if o.pipeline_size is not None:
         check_int(NAME, "pipeline_size", o.pipeline_size, 1)
     if o.balance == "time" and o.split is not None:

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Literal
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_dopt._patch import patched
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.step import StagedStep
 
 
-class PipelineEvaluation(PipelineRanks):
+class PipelineEvaluation(WholeModel, PipelineRanks):
     """Runs steps of validation and test, and collects the whole model for checkpoints and after ``fit``."""
 
     outputs: Literal["all", "last"]
     whole_at_end: bool
     staged: StagedStep | None = None
     _checkpoints: PipelineCheckpoints
+    _show: Callable[[], None] | None = None
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks, or only on that of the last stage."""
@@ -32,36 +38,73 @@ class PipelineEvaluation(PipelineRanks):
         step = super().test_step
         return self._evaluated(lambda: step(*args, **kwargs))
 
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step on all ranks."""
+        with patched(self.staged, in_step=True):
+            return super().predict_step(*args, **kwargs)
+
     def _evaluated(self, step: Callable[[], Any]) -> Any:
         assert self.staged is not None
-        return self.staged.evaluate_on_last(step) if self.outputs == "last" else step()
+        with patched(self.staged, in_step=True):
+            return self.staged.evaluate_on_last(step) if self.outputs == "last" else step()
 
     def on_validation_start(self) -> None:
         """Swap in the mean of all replicas, if there are several."""
         super().on_validation_start()
-        if self.replicas is not None and self._trainer.state.fn == TrainerFn.FITTING:
+        if self._trainer.state.fn != TrainerFn.FITTING:
+            return
+        assert self.parts is not None
+        self._follow_hooks()
+        self._share_buffers()
+        self._show = self.parts.hide()  # before training they are still on the host
+        if self.replicas is not None:
             self.replicas.consensus.show()
 
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in."""
         if self.replicas is not None and self._trainer.state.fn == TrainerFn.FITTING:
             self.replicas.consensus.hide()
+        self._end_hiding()
         super().on_validation_end()
+
+    def _end_hiding(self) -> None:
+        show, self._show = self._show, None
+        if show is not None:
+            show()
+
+    def _follow_hooks(self) -> None:
+        """Before training, give all ranks what hooks have loaded on rank 0. Collective."""
+        assert self.parts is not None
+        with self._answers("start of the stages"):
+            if self.parts.follow() and self.replicas is not None:
+                self.replicas.reconnect()
 
     def finish_training(self) -> None:
         """Make the module whole again, with the mean of all replicas."""
-        if self.parts is not None and not self.interrupted:
-            self._checkpoints.end()
-            if self.replicas is not None:
-                self.replicas.finish()
-            if self.whole_at_end:
-                with self._answers("weights of all stages"):
-                    self.parts.fill()
+        if self.parts is None or self.interrupted:
+            return
+        self._share_buffers()
+        self._checkpoints.end()
+        if self.replicas is not None:
+            self.replicas.leave_mean(self._unite_optimizers)
+        if self.whole_at_end or self._start_method != "popen":  # Lightning returns rank 0's module to the parent
+            with self._answers("weights of all stages"):
+                self.parts.fill()
+                for optimizer in map(_private.unwrap_optimizer, self.optimizers):
+                    if hasattr(optimizer, "eval"):  # schedule-free: it computes the final weights from its states
+                        self.parts.fill_states(optimizer)
+
+    def _share_buffers(self) -> None:
+        if self.parts is not None and self.staged is not None and self._mesh is not None:
+            with self._answers("buffers of the module"):
+                self.parts.share_buffers(self.staged.last, self._own_pipeline())
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The whole model on the rank that writes checkpoints: the mean of all replicas. Collective."""
+        self._refuse_within_whole_model()
         if self.parts is None or self.interrupted:
             return super().lightning_module_state_dict()
+        self._share_buffers()
         with self._answers("weights for a checkpoint"):
             return self._checkpoints.state_dict()
 
@@ -73,13 +116,25 @@ class PipelineEvaluation(PipelineRanks):
         with self._answers("optimizer states for a checkpoint"):
             return self._checkpoints.optimizer_state(inner)
 
-    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
-        """Load the weights of this rank's stages."""
-        if self.parts is not None and self.parts.freed:
-            self.parts.load_state_dict(checkpoint["state_dict"], strict)
-        else:
-            super().load_model_state_dict(checkpoint, strict)
-
     def load_optimizer_state_dict(self, checkpoint: Any) -> None:
         """Load the optimizer states of this rank's stages."""
         self._checkpoints.load_optimizers(checkpoint)
+
+    # ------------------------------------------------------------------ the whole model
+
+    def _is_spread(self) -> bool:
+        return self.parts is not None and self.parts.module is self.lightning_module
+
+    def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
+        assert self.parts is not None
+        self._share_buffers()
+        with self._checkpoints.mean_model():
+            return self.parts.gather(device)
+
+    def _ordinary_module(self) -> AbstractContextManager[None]:
+        assert self.staged is not None
+        return self.staged.usual_forward()
+
+    def _take_values(self, values: Mapping[str, Tensor]) -> None:
+        assert self.parts is not None
+        self.parts.take(values)

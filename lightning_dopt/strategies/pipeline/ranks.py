@@ -11,13 +11,15 @@ import torch
 import torch.distributed as dist
 
 from lightning_dopt.comm import ProcessGroupWorld, plain
+from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.lightning import SIGTERMException, TrainerFn
 from lightning_dopt.local_learning.heads import Heads
-from lightning_dopt.pipeline import Link, Pipeline, Schedule
+from lightning_dopt.pipeline import Link, Pipeline, Program, Schedule
+from lightning_dopt.pipeline.p2p import backends
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.collectives import Collectives
 from lightning_dopt.strategies.pipeline.lazy import LazyBatches
-from lightning_dopt.strategies.pipeline.replicas import Islands, PipelineReplicas
+from lightning_dopt.strategies.pipeline.replicas import PipelineReplicas
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
 from lightning_dopt.strategies.resume.resumable_loader import is_stateful
 from lightning_dopt.strategies.resume.rng import portable_state, set_portable_state
@@ -41,7 +43,8 @@ class PipelineRanks(Collectives):
     replicas: PipelineReplicas | None
     heads: Heads = Heads()
     """The auxiliary heads of all stages, with schedule ``"local"``; this rank has the memory of its own."""
-    _islands: Islands | None = None
+    _mesh: Mesh | None = None
+    """Consecutive ranks form a pipeline, along the axis ``"stage"``; ranks along ``"replica"`` have the same stages."""
     _lazy: LazyBatches | None = None
     _names: Sequence[Sequence[str]] = ()
     """The modules of each stage."""
@@ -90,29 +93,46 @@ class PipelineRanks(Collectives):
         return super().process_dataloader(self._lazy)
 
     def _make_groups(self) -> None:
-        if self._islands is None:
-            size = self.world_size // self._pipelines
-            self._islands = Islands(size, self.timeout, self._process_group_backend)
-            if self._islands.count > 1:
-                self.world = ProcessGroupWorld(group=self._islands.replicas)
-                self.world.diagnose = self._diagnose
+        if self._mesh is not None:
+            return
+        self._mesh = Mesh(self.timeout, replica=self._pipelines, stage=self.world_size // self._pipelines)
+        self._own_pipeline()
+        self._same_stages()
+        if self._pipelines > 1:
+            self.world = ProcessGroupWorld(group=self._mesh.group("replica", self._process_group_backend, "plan"))
+            self.world.diagnose = self._diagnose
+
+    def _own_pipeline(self) -> dist.ProcessGroup:
+        """The process group of this rank's pipeline."""
+        assert self._mesh is not None
+        return self._mesh.group("stage", backends(dist.get_backend()))
+
+    def _same_stages(self) -> dist.ProcessGroup | None:
+        """The process group for metrics: one rank of each pipeline. ``None`` if there is only one."""
+        return self._mesh.group("replica") if self._mesh is not None and self._pipelines > 1 else None
+
+    def _holders(self, program: Program) -> list[list[int]]:
+        """For each stage, the ranks of all pipelines that hold it."""
+        assert self._mesh is not None
+        pipelines = self._mesh.rows("stage")
+        return [
+            [ranks[row[stage]] for ranks in pipelines for row in program.placement] for stage in range(program.stages)
+        ]
 
     def _share_random_numbers(self) -> None:
         """Give all ranks of a pipeline the same random state."""
-        islands = self._islands
-        assert islands is not None
+        assert self._mesh is not None
         with self._answers("start of random numbers"):
             own = portable_state(self.root_device)
-            first = plain.broadcast(own, islands.ranks(islands.island)[0], islands.pipeline)
+            first = plain.broadcast(own, self._mesh.ranks("stage")[0], self._own_pipeline())
             set_portable_state(first, self.root_device)
 
     # ------------------------------------------------------------------ reductions
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce over replicas. With one pipeline this is the tensor itself, as all its ranks have the same value."""
-        if self._islands is None or self._islands.count == 1:
-            return tensor
-        return super().reduce(tensor, group or self._islands.metrics, reduce_op)
+        replicas = self._same_stages()
+        return tensor if replicas is None else super().reduce(tensor, group or replicas, reduce_op)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         """Whether ``decision`` is true on all ranks, or with ``all=False`` on any."""
@@ -142,8 +162,8 @@ class PipelineRanks(Collectives):
 
     def teardown(self) -> None:
         """Close the groups of processes, unless other ranks have failed."""
-        if self._islands is not None and not self.interrupted:
-            self._islands.close()  # a process may see hundreds of fits
-            self._islands = None
         self._lazy = None
         super().teardown()
+        if self._mesh is not None and not self.interrupted:
+            self._mesh.close()  # a process may see hundreds of fits
+            self._mesh = None

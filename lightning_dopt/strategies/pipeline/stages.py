@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from lightning_dopt.comm import outside, plain
-from lightning_dopt.comm.host import host_buffer, on_host, to_host
+from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine import equal
 from lightning_dopt.lightning import LightningModule, move_data_to_device
 from lightning_dopt.local_learning.heads import Heads
 from lightning_dopt.pipeline import Stage, cut
+from lightning_dopt.strategies.base.whole import broadcast_into, tensors_of
+from lightning_dopt.strategies.heads import weights_device
+from lightning_dopt.strategies.pipeline.absent import Absent, empty_out, fill_in, is_absent, readable
 from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, own_names
+
+HOST = torch.device("cpu")
 
 
 def cut_module(options: PipelineOptions, module: LightningModule, count: int, device: torch.device) -> list[Stage]:
@@ -26,40 +32,39 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
         options: Say which network, and where or by what to cut it.
         module: The whole module; its ``example_input_array``, if there is one, is the network's example.
         count: Number of stages.
-        device: Of the module.
+        device: Where the stages will run.
 
     Raises:
         ValueError: there is no such network, it cannot be cut, or an example is missing.
     """
     example = module.example_input_array
     example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
-    example = example.to(device) if isinstance(example, Tensor) else None
+    example = example.to(weights_device(module)) if isinstance(example, Tensor) else None
     if options.balance == "time" and example is None:
         raise ValueError(
             f"{NAME}(balance='time'): needs {type(module).__name__}.example_input_array, an input of the network"
         )
-    with own_names():
+    with own_names(), readable(module):
         network = dict(module.named_modules()).get(options.network)
         if network is None:
             raise ValueError(f"Replay(network={options.network!r}): {type(module).__name__} has no such module")
         if options.split is not None:
             return cut(network, at=options.split, example=example)
-        return cut(network, count, balance=options.balance, example=example)
+        return cut(network, count, balance=options.balance, example=example, device=device)
 
 
 class StagesOfModule:
     """The parameters and buffers of a module by stage.
 
-    Memory of stages on other ranks is freed: all elements of a tensor share one NaN. So names and shapes, and with them
-    optimizers and checkpoints, are those of the whole module on all ranks, and accidental use of such a tensor gives NaN.
+    Only this rank's stages go to its device. The others stay on the host until training starts, and are :class:`Absent` from
+    then on. So names and shapes, and with them optimizers and checkpoints, are those of the whole module on all ranks.
 
     Args:
         module: The whole module.
         stages: All stages of a network in it, which share its tensors.
         holders: For each stage, the ranks of the default group that hold it; checkpoints take the tensors of the first.
-        rank: This rank in the default group.
-        ranks: The ranks that together hold one whole model. The first one provides the initial values, and collects all
-            values for checkpoints.
+        ranks: The ranks that together hold one whole model. The first one collects all values for checkpoints.
+        device: This rank's device.
     """
 
     def __init__(
@@ -67,100 +72,176 @@ class StagesOfModule:
         module: nn.Module,
         stages: Sequence[nn.Module],
         holders: Sequence[Sequence[int]],
-        rank: int,
         ranks: Sequence[int],
+        device: torch.device,
     ) -> None:
-        self.module, self.rank, self.ranks, self.zero = module, rank, ranks, ranks[0]
-        self.by_host = dist.is_initialized() and "nccl" not in dist.get_backend()  # gloo sends from the host only
+        self.module, self.ranks, self.device = module, ranks, device
+        self.rank, self.zero = dist.get_rank(), ranks[0]
+        self._own_stages = [stage for stage, row in zip(stages, holders, strict=True) if self.rank in row]
         places: dict[int, list[int]] = {}
         shared: set[int] = set()
         for stage, row in zip(stages, holders, strict=True):
             for tensor in (*stage.parameters(), *stage.buffers()):
                 shared |= {id(tensor)} if id(tensor) in places and places[id(tensor)] != [*row] else set()
                 places[id(tensor)] = list(dict.fromkeys([*places.get(id(tensor), []), *row]))
-        self.holders = {name: places[id(t)] for name, t in _named(module) if id(t) in places}
+        self.holders = {name: places[id(t)] for name, t in tensors_of(module) if id(t) in places}
         """For each parameter and buffer of the network, by name, the ranks that hold it; in the same order on all ranks."""
+        self.foreign = {name for name, row in self.holders.items() if self.rank not in row}
+        """Names of tensors that only other ranks hold."""
         self.tied = [name for name, p in module.named_parameters() if id(p) in shared]
         """Names of parameters in stages of several ranks."""
-
-    @property
-    def foreign(self) -> list[str]:
-        """Names of tensors that only other ranks hold."""
-        return [name for name, ranks in self.holders.items() if self.rank not in ranks]
+        self._started: dict[str, int] | None = None
 
     @property
     def own(self) -> list[nn.Parameter]:
         """The parameters that this rank trains."""
-        foreign, parameters = set(self.foreign), dict(self.module.named_parameters())
-        return [p for n, p in parameters.items() if n in self.holders and n not in foreign and p.requires_grad]
+        named = self.module.named_parameters()
+        return [p for name, p in named if name in self.holders and name not in self.foreign and p.requires_grad]
 
     @property
     def freed(self) -> bool:
         """Whether the memory of other stages is freed."""
-        return any(is_placeholder(tensor) for name, tensor in _named(self.module) if name in self.holders)
+        return any(is_absent(tensor) for _, tensor in self._of_model())
+
+    @property
+    def runs_alone(self) -> bool:
+        """Whether this rank has the whole network on its device."""
+        return not self.freed and (self.device == HOST or not self.foreign)
 
     def missing(self) -> list[str]:
         """Names of freed tensors that this rank must hold."""
-        mine = set(self.holders) - set(self.foreign)
-        return [name for name, tensor in _named(self.module) if name in mine and is_placeholder(tensor)]
+        return [name for name, tensor in tensors_of(self.module) if name not in self.foreign and is_absent(tensor)]
+
+    def _of_model(self) -> list[tuple[str, Tensor]]:
+        """All tensors but those of auxiliary heads."""
+        return [(name, tensor) for name, tensor in tensors_of(self.module) if not name.startswith(Heads.NAME)]
+
+    # ------------------------------------------------------------------ start
 
     def spread(self) -> None:
-        """Send the initial values from the rank ``zero`` to the ranks that hold them, unless all have them. Collective."""
-        named = list(_once(self.module))
-        with torch.no_grad():
-            for name, tensor in compress(named, equal.differing([tensor for _, tensor in named])):
-                if name not in self.holders:
-                    dist.broadcast(tensor.data, self.zero)
-                    outside.count_broadcast(tensor.nbytes, self.zero)
-                    continue
-                for peer in self.holders[name]:
-                    self._move(tensor.data, self.zero, peer)
+        """Give all ranks the values of rank 0, as far as they differ. Collective."""
+        self._share([tensor for _, tensor in tensors_of(self.module)])
+        self._started = self._digests()
+
+    def follow(self) -> bool:
+        """Give all ranks the values of rank 0 that hooks have changed since :meth:`spread`. Collective.
+
+        Returns:
+            Whether a rank has changed any.
+        """
+        if self._started is None:
+            return False
+        now = self._digests()
+        mine = [name for name, value in self._started.items() if now.get(name, value) != value]
+        changed = {name for names in plain.all_gather(mine) for name in names}
+        if changed:
+            self._share([tensor for name, tensor in tensors_of(self.module) if name in changed])
+            self._started = self._digests()
+        return bool(changed)
+
+    def _digests(self) -> dict[str, int]:
+        named = dict(tensors_of(self.module))
+        return dict(zip(named, equal.digests(named.values()), strict=True))
+
+    def _share(self, tensors: list[Tensor]) -> None:
+        for tensor in compress(tensors, equal.differing(tensors)):
+            broadcast_into(tensor, 0)
+
+    # ------------------------------------------------------------------ memory
+
+    def place(self) -> None:
+        """Move everything to the device, except the stages of other ranks."""
+        show = self.hide()
+        for name, tensor in tensors_of(self.module):
+            if name not in self.foreign:
+                tensor.data = tensor.data.to(self.device)  # ``Module.to`` would replace buffers that stages refer to
+        for part in (self.module, *self._own_stages):
+            part.to(self.device)
+        show()
+
+    def hide(self) -> Callable[[], None]:
+        """Make tensors of other stages absent if they are not on the device. Returns a function that brings them back."""
+        tensors = dict(tensors_of(self.module))
+        away = [name for name in self.foreign if name in tensors and tensors[name].device != self.device]
+        kept = {name: tensors[name].data for name in away if not is_absent(tensors[name])}
+        for name in away:
+            empty_out(tensors[name], name, self.device)
+
+        def show() -> None:
+            for name, values in kept.items():
+                fill_in(tensors[name], values)
+
+        return show
 
     def free(self) -> None:
         """Free the memory of all other stages."""
-        foreign = set(self.foreign)
-        for name, tensor in _once(self.module):
-            if name in foreign:
-                tensor.data = _placeholder(tensor)
+        self._started = None
+        for name, tensor in tensors_of(self.module):
+            if name in self.foreign:
+                empty_out(tensor, name, self.device)
 
     def fill(self) -> None:
-        """Give every rank the values of all stages, without auxiliary heads. Collective."""
-        with torch.no_grad():
-            for name, tensor in _once(self.module):
-                if name in self.holders and not name.startswith(Heads.NAME):
-                    if is_placeholder(tensor):
-                        tensor.data = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
-                    dist.broadcast(tensor.data, self.holders[name][0])
-                    outside.count_broadcast(tensor.nbytes, self.holders[name][0])
+        """Give every rank the values of all stages, without auxiliary heads; those of other ranks are on the host. Collective."""
+        for name, tensor in self._of_model():
+            if name in self.holders:
+                if is_absent(tensor):
+                    fill_in(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device=HOST))
+                broadcast_into(tensor, self.holders[name][0])
+
+    def share_buffers(self, source: int, group: dist.ProcessGroup) -> None:
+        """Give a pipeline the buffers outside of the network that the rank with the loss has: only it runs whole steps."""
+        buffers = [buffer for name, buffer in self.module.named_buffers() if name not in self.holders]
+        for buffer in compress(buffers, equal.differing(buffers, group) if buffers else ()):
+            broadcast_into(buffer, dist.get_global_rank(group, source), group)
+
+    def fill_states(self, optimizer: Optimizer) -> None:
+        """Give every rank an optimizer's states of all stages, on the host. Collective."""
+        for name, parameter in self.module.named_parameters():
+            if name in self.holders and not name.startswith(Heads.NAME):
+                own = move_data_to_device(optimizer.state.get(parameter, {}), HOST)
+                state = plain.broadcast(own, self.holders[name][0])
+                if state and name in self.foreign:
+                    optimizer.state[parameter] = state
+
+    def gather(self, device: torch.device) -> dict[str, Tensor]:
+        """Return copies of all tensors of the module on a device. Collective."""
+        lacking = {name for names in plain.all_gather(_absent(self._of_model())) for name in names}
+        values = {}
+        for name, tensor in self._of_model():
+            if is_absent(tensor):
+                values[name] = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+            else:
+                values[name] = tensor.detach().to(device, copy=True)
+            if name in lacking:
+                broadcast_into(values[name], self.holders[name][0])
+        return values
+
+    def take(self, values: Mapping[str, Tensor]) -> None:
+        """Copy values into the tensors that this rank has."""
+        for name, tensor in self._of_model():
+            if name in values:
+                tensor.copy_(values[name])
+
+    # ------------------------------------------------------------------ checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """The module's state dict, on the rank ``zero`` with the values of all stages. Collective."""
+        """The module's state dict; on the rank ``zero`` with the values of other stages, which are on the host. Collective."""
         state: dict[str, Any] = self.module.state_dict()
-        for name, value in state.items():
-            source = self.holders[name][0] if name in self.holders else self.zero
-            if source == self.zero or not isinstance(value, Tensor):
-                continue
-            if self.rank == self.zero:
-                value = torch.empty(value.shape, dtype=value.dtype, device=value.device)
-                state[name] = value
-            self._move(value, source, self.zero)
+        tensors, wire = dict(tensors_of(self.module)), device_of()
+        lacking = {key: value for key, value in state.items() if isinstance(value, Absent)}  # hooks may rename keys
+        received = {}
+        for name in plain.broadcast(sorted({value.model_name for value in lacking.values()}), self.zero):
+            source, tensor = self.holders[name][0], tensors[name]
+            if self.rank == source:
+                dist.send(tensor.detach().to(wire).contiguous(), self.zero)
+                outside.count(tensor.nbytes)
+            elif self.rank == self.zero:
+                box = torch.empty(tensor.shape, dtype=tensor.dtype, device=wire)
+                dist.recv(box, source)
+                received[name] = box.to(HOST)
+        if self.rank == self.zero:
+            state.update({key: received[value.model_name].to(value.dtype) for key, value in lacking.items()})
         return state
-
-    def load_state_dict(self, state: Mapping[str, Any], strict: bool) -> None:
-        """Load the tensors that this rank holds.
-
-        Raises:
-            RuntimeError: with ``strict``, if names are missing or unknown.
-        """
-        foreign = set(self.foreign)
-        mine = {name: value for name, value in state.items() if name not in foreign}
-        result = self.module.load_state_dict(mine, strict=False)
-        missing = [name for name in result.missing_keys if name not in foreign or name not in state]
-        if strict and (missing or result.unexpected_keys):
-            raise RuntimeError(
-                f"the checkpoint does not fit {type(self.module).__name__}: it lacks {missing}, and has "
-                f"{list(result.unexpected_keys)} beyond it"
-            )
 
     def collect(self, mine: Any) -> list[Any]:
         """Gather objects on the first of ``ranks``, in their order; an empty list elsewhere. Collective."""
@@ -172,38 +253,6 @@ class StagesOfModule:
             return []
         return [plain.receive(peer) if peer != self.zero else mine for peer in self.ranks]
 
-    def _move(self, tensor: Tensor, source: int, target: int) -> None:
-        if source == target:
-            return
-        copied = self.by_host and not on_host(tensor)
-        if self.rank == source:
-            dist.send(to_host(tensor) if copied else tensor.contiguous(), target)
-            outside.count(tensor.nbytes)
-        elif self.rank == target:
-            received = host_buffer(tensor) if copied else tensor
-            dist.recv(received, source)
-            if copied:
-                tensor.copy_(received)
 
-
-def is_placeholder(tensor: Tensor) -> bool:
-    """Whether all elements of a tensor share one number, because its memory was freed."""
-    return tensor.numel() > 1 and all(s == 0 for s in tensor.stride())
-
-
-def _placeholder(tensor: Tensor) -> Tensor:
-    value = float("nan") if tensor.is_floating_point() else 0
-    return torch.full((), value, dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
-
-
-def _named(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    yield from module.named_parameters(remove_duplicate=False)
-    yield from module.named_buffers(remove_duplicate=False)
-
-
-def _once(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    seen: set[int] = set()
-    for name, tensor in _named(module):
-        if id(tensor) not in seen:
-            seen.add(id(tensor))
-            yield name, tensor
+def _absent(named: Iterable[tuple[str, Tensor]]) -> list[str]:
+    return [name for name, tensor in named if is_absent(tensor)]

@@ -3,31 +3,44 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 from torchmetrics import Metric
 
+from lightning_dopt._patch import patch, patched
+from lightning_dopt._random import forked_random
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.lightning import LightningModule, Precision
 from lightning_dopt.local_learning.heads import Heads
 from lightning_dopt.pipeline import Pipeline, Replay, TorchPipeline
-from lightning_dopt.pipeline.batches import tensors
+from lightning_dopt.pipeline.batches import cut_batch, samples, tensors
 from lightning_dopt.pipeline.handover import loss_with_gradients, take_gradients
+from lightning_dopt.pipeline.means import zero_of
 from lightning_dopt.pipeline.replay import replaced_forward
+from lightning_dopt.pipeline.shares import Loss, LossShares, Seeded
+from lightning_dopt.pipeline.trace import Unchanged
+from lightning_dopt.strategies.base.whole import WAY, wait_for_all
 from lightning_dopt.strategies.heads import unchanged_metrics
-from lightning_dopt.strategies.pipeline.checks import NAME, number_of
+from lightning_dopt.strategies.pipeline.absent import readable
+from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, number_of, own_names
 from lightning_dopt.strategies.pipeline.logs import StepLogs
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
 
 Undo = Callable[[], object]
+_ADVICE = (
+    "give the module a method loss_count(batch) that returns what its loss is divided by, or take num_microbatches=1; "
+    "check_loss=False trains on the micro-batches' own losses"
+)
 
 
 class _GotNothing(BaseException):
@@ -39,9 +52,9 @@ class StagedStep:
 
     Args:
         module: The module.
-        network: The name of the network in the module.
+        options: Those of the strategy.
         parts: The module's tensors by rank.
-        samples: The entry of a batch with the indices of its samples, if a link needs them.
+        timeout: How long a rank waits for others to call the network.
         fitting: Whether the module is trained, not only evaluated.
 
     Raises:
@@ -55,14 +68,39 @@ class StagedStep:
     last_logs: StepLogs
 
     def __init__(
-        self, module: LightningModule, network: str, parts: StagesOfModule, samples: int | str | None, fitting: bool
+        self,
+        module: LightningModule,
+        options: PipelineOptions,
+        parts: StagesOfModule,
+        timeout: timedelta,
+        fitting: bool,
     ) -> None:
-        self.module, self.network, self.parts, self.samples = module, network, parts, samples
-        self.replay = Replay(module, network, others=Heads.NAME in module._modules) if fitting else None
+        self.module, self.parts, self.timeout = module, parts, timeout
+        self.network, self.samples = options.network, options.samples
+        self.replay = Replay(module, self.network, others=Heads.NAME in module._modules) if fitting else None
+        self.shares = LossShares(self._rehearse, getattr(module, "loss_count", None), options.check_loss, _ADVICE)
+        self.in_step = False
+        """Whether a step of validation, test or prediction is running, on all ranks."""
+        self._usual = module.get_submodule(self.network).forward
+        self._users = vars(module.get_submodule(self.network)).get("forward")
+        self._traced: Unchanged | None = None
+        self._first = True
+        self._refusal: ValueError | None = None
         self.apart: set[int] = set()
         """Metrics (by ``id``) with states that differ between ranks."""
         self.idle: float | None = None
         """The share of the last step that this rank has waited for messages; ``None`` with torch's engine."""
+
+    def watch_trace(self, at: Sequence[int | str] | None) -> None:
+        """Refuse later changes of attributes that the traced forward of the network depends on."""
+        with readable(self.module):
+            names = [name for name in at or () if isinstance(name, str)]
+            self._traced = Unchanged(self.module.get_submodule(self.network), names)
+
+    def _check_trace(self) -> None:
+        if self._traced is not None and self._traced.changed():
+            with own_names(), self.usual_forward(), readable(self.module):
+                self._traced.check()
 
     def connect(self, pipeline: Pipeline) -> None:
         """Set the pipeline, which calls :meth:`loss` and :meth:`inputs`."""
@@ -72,7 +110,7 @@ class StagedStep:
         self.last = owners[-1]
         self.last_logs = StepLogs(self.module, pipeline, [self.last], self.apart)
         for runner in pipeline.runners:
-            runner.own_loss = self.own_loss
+            runner.own_loss, runner.weigh = self.own_loss, self._weighted
 
     # ------------------------------------------------------------------ training
 
@@ -86,18 +124,67 @@ class StagedStep:
         """
         assert self.replay is not None
         self.replay.batch_idx = number
+        self._check_trace()
+        if self._first:
+            self._try_first_half(batch)
         own = self.parts.own
         held = take_gradients(own)
         self.logs.begin(batch)
+        self.shares.begin(batch)
         began, waited = time.perf_counter(), self.pipeline.ledger.stall_s
         value = self.pipeline.step(batch, fresh, number_of(batch, self.samples))
         if not isinstance(self.pipeline, TorchPipeline):
             self.idle = (self.pipeline.ledger.stall_s - waited) / (time.perf_counter() - began)
         gradients = take_gradients(own, held)
+        if self._first:
+            self._first = False
+            self._raise_together()
         self.logs.share()
         dtype = next((p.dtype for p in self.module.parameters()), torch.float32)
         value = value.to(self.module.device, torch.promote_types(dtype, torch.float32))
         return loss_with_gradients(value, own, gradients)
+
+    def _try_first_half(self, batch: Any) -> None:
+        """Run the step up to the network without leaving a trace, so that all ranks refuse what the first one would."""
+        part = cut_batch(batch, min(self.pipeline.program.microbatches, samples(batch)))[0][0]
+        with (
+            forked_random(self.parts.device),
+            unchanged_metrics(self.module),
+            _unchanged_attributes(self.module),
+            self.pipeline.runners[0].context(),
+        ):
+            self.inputs(part)
+
+    def _weighted(self, loss: Loss, output: Any, m: int, parts: Sequence[Any], seeded: Seeded) -> Tensor:
+        """The share of a micro-batch in the loss. In the first step a refusal is kept, so that all ranks can raise it."""
+        if self._refusal is None:
+            try:
+                return self.shares.weighted(loss, output, m, parts, seeded)
+            except ValueError as error:
+                refusal = ValueError(f"{NAME}: {error}") if _ADVICE in str(error) else error
+                if not self._first:
+                    raise refusal from None
+                self._refusal = refusal
+        return zero_of(next(leaf for leaf in tree_leaves(output) if isinstance(leaf, Tensor)))
+
+    def _raise_together(self) -> None:
+        """Raise the refusal of any rank on all of them. Collective."""
+        texts = plain.all_gather(None if self._refusal is None else str(self._refusal))
+        if self._refusal is not None:
+            raise self._refusal
+        for text in texts:
+            if text is not None:
+                raise ValueError(text)
+
+    def _rehearse(self, output: Any, part: Any) -> Tensor:
+        """The loss of a made-up output, which leaves no trace in the module."""
+        assert self.replay is not None
+        with (
+            patched(self.replay, on_log=lambda *_, **__: None),
+            unchanged_metrics(self.module),
+            _unchanged_attributes(self.module),
+        ):
+            return self.replay.loss(output, part)
 
     def loss(self, output: Tensor, part: Any) -> Tensor:
         """The loss of a micro-batch; records the logged values."""
@@ -178,20 +265,36 @@ class StagedStep:
 
     def replaced_forward(self) -> Undo:
         """Run every call of the network through all stages, on all ranks together. Returns a function that undoes this."""
-        owner = vars(self.module.get_submodule(self.network))
-        owner["forward"] = self._forward
-        return lambda: owner.pop("forward")
+        return patch(self.module.get_submodule(self.network), forward=self._called)
+
+    @contextmanager
+    def usual_forward(self) -> Iterator[None]:
+        """Within the block, the network has its own forward."""
+        network = self.module.get_submodule(self.network)
+        with patched(network, forward=self._users):
+            if self._users is None:
+                del vars(network)["forward"]
+            yield
+
+    def _called(self, *args: Any, **kwargs: Any) -> Any:
+        if not (self.in_step and _is_one_tensor(args, kwargs)) and self.parts.runs_alone:
+            return self._usual(*args, **kwargs)
+        if not self.in_step and _is_one_tensor(args, kwargs):
+            wait_for_all(f"{NAME}: a call of the network", self.timeout)
+        return self._forward(*args, **kwargs)
 
     def _forward(self, *args: Any, to: int | None = None, **kwargs: Any) -> Any:
-        given = [*args, *kwargs.values()]
-        if len(given) != 1 or not isinstance(given[0], Tensor):
-            raise ValueError(f"{NAME}(network={self.network!r}): must be called with one tensor and nothing else")
-        return self.pipeline.forward(given[0], to)
+        if not _is_one_tensor(args, kwargs):
+            raise ValueError(
+                f"{NAME}(network={self.network!r}): must be called with one tensor and nothing else; put other calls, such as "
+                f"generate, into {WAY}"
+            )
+        self._check_trace()
+        return self.pipeline.forward([*args, *kwargs.values()][0], to)
 
     def clip_for(self, plugin: Precision) -> Undo:
         """Let a precision plugin clip by the norm over all stages. Returns a function that undoes this."""
-        vars(plugin)["clip_grad_by_norm"] = self._clip_by_norm
-        return lambda: vars(plugin).pop("clip_grad_by_norm")
+        return patch(plugin, clip_grad_by_norm=self._clip_by_norm)
 
     def _clip_by_norm(self, optimizer: Optimizer, clip_val: int | float) -> None:
         chosen = [p for group in optimizer.param_groups for p in group["params"]]
@@ -214,3 +317,25 @@ class StagedStep:
             metric.distributed_available_fn, metric.process_group = available, group
 
         return undo
+
+
+def _is_one_tensor(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    given = [*args, *kwargs.values()]
+    return len(given) == 1 and isinstance(given[0], Tensor)
+
+
+@contextmanager
+def _unchanged_attributes(module: LightningModule) -> Iterator[None]:
+    """Within the block, what a step counts or collects in attributes and buffers of the module itself is forgotten."""
+    own = dict(vars(module))
+    lengths = [(value, len(value)) for value in own.values() if isinstance(value, list)]
+    buffers = [(name, buffer, buffer.clone()) for name, buffer in module.named_buffers(recurse=False)]
+    try:
+        yield
+    finally:
+        vars(module).update(own)
+        for value, length in lengths:
+            del value[length:]
+        for name, buffer, before in buffers:
+            module._buffers[name] = buffer
+            buffer.data.copy_(before)

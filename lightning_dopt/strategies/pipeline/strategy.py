@@ -13,6 +13,7 @@ from torchmetrics import Metric
 
 from lightning_dopt import plans
 from lightning_dopt._part import as_part
+from lightning_dopt._patch import patched
 from lightning_dopt._random import key
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.lightning import (
@@ -27,12 +28,12 @@ from lightning_dopt.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.pipeline import Link, Program, Replay, Schedule, Stage, make_pipeline
 from lightning_dopt.pipeline.cut import Balance
 from lightning_dopt.pipeline.engines import Engine as PipelineEngine
+from lightning_dopt.pipeline.traced import TracedStage
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
-from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.heads import attached, example_of
 from lightning_dopt.strategies.pipeline import checks
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints, forget
@@ -52,13 +53,16 @@ class PipelineStrategy(PipelineEvaluation):
     batches and log the same values. Steps of validation, test and prediction run on all ranks, which all get the network's
     output.
 
+    The update is that of the loss of the whole batch. Micro-batches count by their samples, and means in the loss by their own
+    denominators, such as the tokens that are not padding. For other losses the module can define ``loss_count(batch)``, which
+    returns the number that the loss of a batch is divided by. Code that needs all weights belongs into :meth:`whole_model`.
+
     Args:
         split: The modules of the network that start a new stage: their indices or names, in order; ``None`` makes equal stages.
             See :func:`~lightning_dopt.pipeline.cut`; the module's ``example_input_array``, if there is one, is its ``example``.
         schedule: The name of a schedule, see :func:`~lightning_dopt.pipeline.make_program`. With ``"local"`` each stage learns
             from a loss of its own, and no gradients are sent.
-        num_microbatches: Number of micro-batches of a batch. If their sizes differ, they are weighted by their samples; a batch
-            with fewer samples than this has one micro-batch for each.
+        num_microbatches: Number of micro-batches of a batch; a batch with fewer samples has one micro-batch for each.
         activation_link: Compresses activations between stages, such as ``Clapping("FU", 0.5, Int4())``; ``None`` sends them
             unchanged.
         gradient_link: Compresses the gradients of activations; ``None`` sends them unchanged.
@@ -75,7 +79,7 @@ class PipelineStrategy(PipelineEvaluation):
         rule: How stages learn with ``schedule="local"``, such as ``AugLocal(depth=1)``.
         outputs: Ranks that run steps of validation and test: ``"all"``, or only that of the ``"last"`` stage, which sends its logs
             to the others. Prediction always runs on all.
-        whole_at_end: Give every rank the weights of all stages after ``fit``. ``False``: each rank keeps only its own stages.
+        whole_at_end: Give every rank the weights of all stages after ``fit``, on the host. ``False``: each keeps its own only.
         seed: Seed of dropout, lazy sampling and codecs that draw random numbers.
         timeout: How long a rank waits for another one before it raises an error.
         process_group_backend: For Lightning's collectives and, on GPUs, torch's engine, which needs ``"nccl"`` there; the runtime
@@ -86,6 +90,8 @@ class PipelineStrategy(PipelineEvaluation):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        check_loss: Refuse in the first step a loss that is no weighted sum of the losses of micro-batches, such as a
+            contrastive one. ``False`` trains on those of the micro-batches.
 
     Raises:
         ValueError: an argument that cannot work, when the strategy or the Trainer is made; a module that cannot be cut or
@@ -118,6 +124,8 @@ class PipelineStrategy(PipelineEvaluation):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        *,
+        check_loss: bool = True,
     ) -> None:
         self.split = split
         self.schedule: Schedule = schedule
@@ -130,6 +138,7 @@ class PipelineStrategy(PipelineEvaluation):
         self.plan = None if plan is None else as_part(type(self).__name__, "plan", plan, Plan, plans.published())
         self.rule = as_part(type(self).__name__, "rule", rule, LocalRule)
         self.outputs, self.whole_at_end, self.seed = outputs, whole_at_end, seed
+        self.check_loss = check_loss
         checks.check_options(self)
         self.split = list(split) if split is not None else None  # options are compared between ranks as text
         self.probability = checks.probability_of(self)
@@ -184,7 +193,6 @@ class PipelineStrategy(PipelineEvaluation):
         with self._answers("comparison of options"):
             refuse_unequal_ranks(f"{self.signature}, split={self.split!r}, {self.plan!r}", module)
         self.model = self.precision_plugin.convert_module(module)
-        self.model_to_device()
         self._cut(module, fitting)
         if fitting:
             self._share_random_numbers()
@@ -194,14 +202,14 @@ class PipelineStrategy(PipelineEvaluation):
 
     def _cut(self, module: LightningModule, fitting: bool) -> None:
         """Cut the network into stages, and create the pipeline."""
-        program, islands = self._program(), self._islands
-        assert islands is not None
+        program, mesh = self._program(), self._mesh
+        assert mesh is not None
         stages = cut_module(self, module, program.stages, self.root_device)
         if program.own_losses and fitting:
             stages = self._with_heads(module, stages)
-        self.parts = StagesOfModule(module, stages, islands.holders(program), self.global_rank, islands.ranks(0))
-        refuse_ties(islands.count, self.parts.tied)
-        if not self.parts.freed and not self._checkpoints.restored:
+        self.parts = StagesOfModule(module, stages, self._holders(program), mesh.rows("stage")[0], self.root_device)
+        refuse_ties(self._pipelines, self.parts.tied)
+        if not any(plain.all_gather(self.parts.freed)) and not self._checkpoints.restored:
             with self._answers("start of the stages"):
                 self.parts.spread()
         missing = [name for names in plain.all_gather(self.parts.missing()) for name in names]
@@ -211,9 +219,13 @@ class PipelineStrategy(PipelineEvaluation):
                 "into a new module"
             )
         with checks.own_names():
-            self.staged = StagedStep(module, self.network, self.parts, self.samples, fitting)
-        if fitting:
-            self.parts.free()
+            self.staged = StagedStep(module, self, self.parts, self.timeout, fitting)
+        if any(isinstance(part, TracedStage) for part in stages[0].modules()):
+            self.staged.watch_trace(self.split)
+        self.parts.place()
+        if not fitting:
+            self._show = self.parts.hide()
+        replica = mesh.index("replica")
         self._names = [stage.names for stage in stages]
         before = self.pipeline
         self.pipeline = make_pipeline(
@@ -223,9 +235,9 @@ class PipelineStrategy(PipelineEvaluation):
             self.staged.inputs,
             self.activation_link,
             self.gradient_link,
-            key(self.seed, islands.island) if islands.island else self.seed,  # dropout differs between replicas
+            key(self.seed, replica) if replica else self.seed,  # dropout differs between replicas
             self.timeout,
-            islands.pipeline,
+            self._own_pipeline(),
             self.precision_plugin.train_step_context,
             self.pipeline_engine,
         )
@@ -255,22 +267,21 @@ class PipelineStrategy(PipelineEvaluation):
         for optimizer in self.optimizers:
             forget(optimizer, parts.own)
 
-    def _begin_replicas(self, module: LightningModule) -> None:
-        """Create the engine of the plan between pipelines, if there are several."""
+    def _begin_replicas(self, trainer: Any) -> None:
+        """Create the driver of the plan between pipelines, if there are several."""
         if self.world is None:
             return
         assert self.parts is not None
-        assert self.pipeline is not None
-        inner = [_private.unwrap_optimizer(o) for o in self.optimizers]
-        self.replicas = PipelineReplicas(self.plan or MEAN_GRADIENT, self.world, self.pipeline.ledger)
-        self.replicas.begin(module, self.parts.foreign, inner, self.lr_scheduler_configs)
+        self.world.ledger = self.ledger
+        self.driver = self.replicas = PipelineReplicas(
+            trainer, self.plan or MEAN_GRADIENT, self.world, self.parts.foreign
+        )
+        self.driver.check()
 
     def _patch(self, module: LightningModule, trainer: Any, fitting: bool) -> None:
         """Replace calls of the network, metrics and clipping by versions over all stages, until :meth:`teardown`."""
-        staged, islands = self.staged, self._islands
+        staged, several = self.staged, self._same_stages()
         assert staged is not None
-        assert islands is not None
-        several = islands.metrics if islands.count > 1 else None
         self._undo.append(staged.replaced_forward())
         self._undo += [staged.sync_metric(m, several) for m in module.modules() if isinstance(m, Metric)]
         if not fitting:
@@ -284,24 +295,25 @@ class PipelineStrategy(PipelineEvaluation):
         self.ledger = self.pipeline.ledger
         self.ledger.outside = outside.tally()
         self._checkpoints.begin()
-        self._begin_replicas(module)
+        self._begin_replicas(trainer)
         self._checkpoints.restore()
         if self.probability is not None:
             checks.warn_of_repeats(module, trainer.accumulate_grad_batches, self.probability)
         syncs_next, late = (lambda: True), True
         if self.replicas is not None:
-            syncs_next, late = self.replicas.engine.waits_for_all, self.replicas.plan.overlaps
+            replicas = self.replicas
+            syncs_next, late = (lambda: replicas.engine.waits_for_all()), self.replicas.engine.plan.overlaps
         self._signal = StopSignal(trainer, syncs_next, self._reduce_stop, late)
 
     # ------------------------------------------------------------------ the step
 
-    def on_train_start(self) -> None:
-        """Refuse loaders that do not suit a pipeline, and restore random states."""
-        super().on_train_start()
+    def _start_training(self) -> None:
+        """Refuse loaders that do not suit a pipeline, and free the stages of other ranks."""
         if self.probability is not None and len(loops.training_loaders(self._trainer) or ()) > 1:
             raise ValueError("Clapping: repeats the batches of one training loader, not of several")
-        if self.plan is not None:
-            warn_of_few_rounds(self.plan, self._trainer)
+        assert self.parts is not None
+        self._follow_hooks()
+        self.parts.free()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a batch forward and backward through all stages. Returns its loss with the gradients of this rank's stages."""
@@ -313,20 +325,21 @@ class PipelineStrategy(PipelineEvaluation):
         fresh = self._lazy is None or self._lazy.fresh(self._trainer.current_epoch, number)
         if self.replicas is not None:
             self.replicas.before_step()
-        return self.staged.train(batch, number, fresh)
+        with patched(self, _trains=True):
+            return self.staged.train(batch, number, fresh)
 
     def pre_backward(self, closure_loss: Tensor) -> None:
         """Prepare the replicas' gradient sync: backward adds the stages' gradients next."""
         super().pre_backward(closure_loss)
         if self.replicas is not None:
-            self.replicas.before_backward()
+            self.replicas.watch_gradients()
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer with the parameters of this rank's stages."""
         assert self.pipeline is not None
         assert self.lightning_module is not None
         if self.replicas is not None:
-            closure = self.replicas.with_gradients(closure)
+            closure = self.replicas.wrap(closure, optimizer)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
         if self.replicas is not None:
             self.replicas.after_step()
@@ -342,6 +355,5 @@ class PipelineStrategy(PipelineEvaluation):
         """Restore the module and release this rank's resources, without waiting for other ranks."""
         while self._undo:
             self._undo.pop()()
-        if self.replicas is not None:
-            self.replicas.close()
+        self._end_hiding()
         super().teardown()
