@@ -17,8 +17,8 @@ engine simulate forecast planner audit
 lowrank asynchronous pipeline local_learning sharded bilevel elastic sites federated zeroth_order
 lightning data
 strategies/_private strategies/resume strategies/heads strategies/processes strategies/base strategies/replica
-strategies/wrapping strategies/nodes strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
-strategies/sharded_checkpoints strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/sites
+strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
+strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/sites
 strategies/bilevel_module strategies/bilevel strategies/__init__
 privacy callbacks report export recipes cli _earlier/removed __init__
 """

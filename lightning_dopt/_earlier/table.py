@@ -35,10 +35,13 @@ MODULES: dict[str, str | None] = {
     "strategies.async_gossip": "strategies.asynchronous.gossip",
     "strategies.async_local": "strategies.asynchronous.local",
     "strategies.elastic_diloco": "strategies.elastic.diloco",
+    "strategies.nodes": "strategies.sharded.nodes",
     "strategies.options": "strategies.base.options",
     "strategies.processes.collectives": "strategies.base.collectives",
     "strategies.replica.start": "strategies.base.checks",
     **{f"strategies.replica.{name}": f"strategies.base.{name}" for name in _SHARED.split()},
+    "strategies.sharded_checkpoints": "strategies.sharded.checkpoints",
+    "strategies.wrapping": "strategies.sharded.wrapping",
     "workers": "elastic.workers",
 }
 """Modules that have moved; ``None``: it has only the names that :data:`NAMES` gives it."""

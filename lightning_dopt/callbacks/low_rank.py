@@ -12,10 +12,11 @@ from torch import nn
 from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import FORMAT, migrated
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.lowrank.cross_layer import CrossLinear
+from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import METHODS
+from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
 _MARK = "_low_rank"
@@ -39,7 +40,8 @@ class LowRank(Callback):
 
     Raises:
         ValueError: an argument that ``convert`` refuses; a module that was converted with other options before; ReLoRA with a plan
-            that sends parameters, since restarts change weights that are not sent; when training starts, an optimizer that was
+            that sends parameters, since restarts change weights that are not sent, or with shards or stages;
+            when training starts, an optimizer that was
             created before the conversion.
     """
 
@@ -67,6 +69,11 @@ class LowRank(Callback):
         if isinstance(self.method, lowrank.ReLoRA) and any(sync.what.slot != "gradients" for sync in plan):
             raise ValueError(
                 "LowRank(method=ReLoRA(...)): needs a plan that sends only gradients, such as compressed_ddp()"
+            )
+        if isinstance(self.method, lowrank.ReLoRA) and isinstance(trainer.strategy, WholeModel):
+            raise ValueError(
+                f"LowRank(method=ReLoRA(...)): restarts need whole matrices, which no rank of a {type(trainer.strategy).__name__} "
+                "has; take method='lora'"
             )
         configure = pl_module.configure_model
 
@@ -109,7 +116,8 @@ class LowRank(Callback):
             self._restarted = step
         often = max(1, trainer.log_every_n_steps)  # type: ignore[attr-defined]
         if step % often == 0 and isinstance(self.method, lowrank.CRNet):
-            betas = [m.coefficient().detach().abs() for m in pl_module.modules() if isinstance(m, CrossLinear)]
+            layers = [m for m in pl_module.modules() if isinstance(m, CrossLinear)]
+            betas = [coefficient(_whole(layer.beta.detach()), layer.epsilon).abs() for layer in layers]
             if betas:
                 least, most = torch.cat(betas).aminmax()
                 pl_module.log_dict({"lowrank/min_beta": least, "lowrank/max_beta": most})
@@ -151,3 +159,9 @@ class LowRank(Callback):
         callback._convert(module)
         module.load_state_dict(checkpoint["state_dict"])
         return module
+
+
+def _whole(tensor: Any) -> torch.Tensor:
+    """A tensor that may be sharded, with all its elements. Collective if it is."""
+    whole: torch.Tensor = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+    return whole

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pickle
 import tempfile
-import warnings
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from lightning_dopt.export import causal_lm
 from lightning_dopt.export.formats import KEY
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.resume import replica_files, whole_files
+from lightning_dopt.strategies.sharded.folders import read_weights
 from lightning_dopt.zeroth_order import updates
 
 State = dict[str, Any]
@@ -89,10 +89,6 @@ def _pretrained(path: str, about: State) -> nn.Module:
 
 def _sharded(path: str, trust: bool) -> State:
     """Join the shards of the weights; optimizer states are not read."""
-    from torch.distributed.checkpoint.api import CheckpointException
-    from torch.distributed.checkpoint.filesystem import FileSystemReader
-    from torch.distributed.checkpoint.state_dict_loader import load
-
     fs, place = url_to_fs(str(whole_files.latest(path)))
     if not fs.exists(f"{place}/{_SHARDED}"):
         if fs.glob(f"{place}/*.distcp"):
@@ -101,24 +97,8 @@ def _sharded(path: str, trust: bool) -> State:
         raise ValueError(
             f"{path} is a folder, not a checkpoint" + (f": take {Path(path, inside[-1])}" if inside else "")
         )
-    with _local(path) as folder, warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of a missing process group
-        reader = FileSystemReader(folder)
-        metadata = reader.read_metadata()
-        for file in sorted({stored.relative_path for stored in metadata.storage_data.values()}):
-            if not Path(folder, file).exists():
-                raise FileNotFoundError(f"{path}/{file} is missing: copy the shards of all nodes into this folder")
-        flat = {
-            name: torch.empty(entry.size, dtype=entry.properties.dtype) if hasattr(entry, "size") else None  # type: ignore[union-attr]
-            for name, entry in metadata.state_dict_metadata.items()
-            if name.startswith("state_dict.")
-        }
-        try:
-            load(flat, storage_reader=reader)
-        except CheckpointException as error:
-            cause = next(iter(error.failures.values()))[0]
-            raise ValueError(f"cannot read the checkpoint {path}: {_line(cause)}") from error
-        state = {name.removeprefix("state_dict."): value for name, value in flat.items()}
+    with _local(path) as folder:
+        state = read_weights(folder, path)
         return {**_read(str(Path(folder, _SHARDED)), trust), "state_dict": state}
 
 

@@ -2,15 +2,22 @@
 
 ``FSDPModule.set_custom_all_gather`` and ``set_custom_reduce_scatter`` are public since torch 2.9. They do not tell which
 parameters a message contains, and in which order. That is read from the private state of ``fully_shard``, to distinguish vectors
-from matrices. The order is checked against the length of every message. Tested with torch 2.14.
+from matrices. The order is checked against the length of every message. Nor does it offer a way to
+let ranks use different units, or to undo it for a while. Tested with torch 2.14.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+
+from lightning_dopt._patch import patched
 
 
 def refusal() -> str | None:
@@ -51,3 +58,174 @@ def group_of(module: Any) -> Any | None:
 def parameters_of(group: Any) -> list[Any]:
     """The sharded parameters (DTensors) of a group, in their order in messages."""
     return [p.sharded_param for p in group.fsdp_params]
+
+
+def places_of(group: Any) -> list[tuple[nn.Module, str, Callable[[], Any]]]:
+    """Where the parameters of a group are registered: module and name, with a function that returns the sharded parameter."""
+    places: list[tuple[nn.Module, str, Callable[[], Any]]] = []
+    for p in group.fsdp_params:
+        info = p._module_info
+        pairs = [(info.module, info.param_name), *zip(info.shared_modules, info.shared_param_names, strict=True)]
+        places += [(module, name, partial(getattr, p, "sharded_param")) for module, name in pairs]
+    return places
+
+
+def groups_of(module: nn.Module) -> list[Any]:
+    """The parameter groups of all sharded submodules."""
+    return [group for group in map(group_of, shard_modules(module)) if group is not None]
+
+
+# ---------------------------------------------------------------------- messages of units that some ranks do not use
+
+
+def collectives_of(group: Any) -> tuple[Any, Any]:
+    """The all-gather and the reduce-scatter that are installed in a group."""
+    return group._all_gather_comm, group._reduce_scatter_comm
+
+
+def process_groups_of(group: Any) -> tuple[Any, Any]:
+    """The process groups of these two. A parameter's own mesh may be an equal one of an earlier model, with other groups."""
+    return group.mesh_info.shard_process_group, group._reduce_scatter_process_group
+
+
+def padded_shards(group: Any) -> list[Tensor]:
+    """This rank's part of an all-gather of a group, for each parameter."""
+    return [p._sharded_param_data for p in group.fsdp_params]
+
+
+def to_reduce(group: Any) -> list[bool]:
+    """For each parameter, whether ``post_backward`` of its group is about to send a gradient."""
+    zeros = getattr(group, "reduce_scatter_unused_params", False)
+    return [
+        group.reduce_grads
+        and hasattr(p, "_unsharded_param")
+        and (bool(_gradients(p)) or (zeros and p._unsharded_param.requires_grad))
+        for p in group.fsdp_params
+    ]
+
+
+def take_gradients(group: Any) -> list[Tensor | None]:
+    """Remove the whole gradients of a group's parameters before they are sent. Returns them."""
+    taken: list[Tensor | None] = []
+    for p in group.fsdp_params:
+        found = _gradients(p) if hasattr(p, "_unsharded_param") else []
+        taken.append(sum(found[1:], found[0]) if found else None)
+        if found:
+            p._unsharded_param.grad = p.unsharded_accumulated_grad = None
+    return taken
+
+
+def _gradients(parameter: Any) -> list[Tensor]:
+    return [g for g in (parameter.unsharded_accumulated_grad, parameter._unsharded_param.grad) if g is not None]
+
+
+# ---------------------------------------------------------------------- code that expects whole weights
+
+
+@contextmanager
+def before_sharding(call: Callable[[list[nn.Parameter], Any], None]) -> Iterator[None]:
+    """Within the block, ``fully_shard`` first passes the whole parameters of a group, and their mesh, to ``call``."""
+    from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+
+    usual = FSDPParamGroup.__init__
+
+    def create(group: Any, params: list[nn.Parameter], modules: Any, mesh_info: Any, *args: Any, **kwargs: Any) -> None:
+        call(params, mesh_info.mesh)
+        usual(group, params, modules, mesh_info, *args, **kwargs)
+
+    FSDPParamGroup.__init__ = create  # type: ignore[method-assign,assignment]
+    try:
+        yield
+    finally:
+        FSDPParamGroup.__init__ = usual  # type: ignore[method-assign]
+
+
+def mixes_tensors(error: BaseException) -> bool:
+    """Whether torch has refused an operation on a sharded and a whole tensor."""
+    return type(error) is RuntimeError and "got mixed torch.Tensor and DTensor" in str(error)
+
+
+_HOOKS = (
+    "_forward_pre_hooks",
+    "_forward_hooks",
+    "_state_dict_pre_hooks",
+    "_state_dict_hooks",
+    "_load_state_dict_pre_hooks",
+    "_load_state_dict_post_hooks",
+)
+
+
+@contextmanager
+def without_sharding(module: nn.Module, package: str) -> Iterator[None]:
+    """Within the block, a module has the classes and methods that it had before ``fully_shard``, and none of its hooks.
+
+    Args:
+        module: The module.
+        package: Hooks that are defined in this package are left out, too.
+    """
+
+    def stays(hook: Any) -> bool:
+        origin = getattr(getattr(hook, "hook", hook), "__module__", None) or ""
+        return not origin.startswith(("torch.distributed.fsdp", package))
+
+    with ExitStack() as stack:
+        for part in module.modules():
+            for name in _HOOKS:
+                kept = OrderedDict((key, hook) for key, hook in getattr(part, name).items() if stays(hook))
+                if len(kept) < len(getattr(part, name)):
+                    stack.enter_context(patched(part, **{name: kept}))
+        for part in shard_modules(module):
+            own = vars(part)
+            stack.callback(setattr, part, "__class__", type(part))
+            part.__class__ = type(part).__bases__[1]
+            for name, value in list(own.items()):
+                code = getattr(getattr(value, "__func__", None), "__code__", None)
+                if name.startswith("__composable_api"):
+                    stack.callback(own.update, {name: own.pop(name)})
+                elif code is not None and code.co_name == "wrapped_method":  # of register_fsdp_forward_method
+                    stack.enter_context(patched(part, **{name: value.__func__.__wrapped__}))
+        yield
+
+
+# ---------------------------------------------------------------------- forward passes that are no call of the module
+
+
+def prepare(module: Any) -> None:
+    """Make a sharded module the root of its units, as its first forward does."""
+    if hasattr(module, "_get_fsdp_state"):
+        module._get_fsdp_state()._lazy_init()
+
+
+def begin_forward(module: Any) -> None:
+    """Gather the weights of a sharded module, as its forward does."""
+    module._get_fsdp_state()._pre_forward(module, (), {})
+
+
+def end_forward(module: Any, output: Any) -> None:
+    """If a sharded module is in its forward, do what follows it."""
+    state = module._get_fsdp_state() if hasattr(module, "_get_fsdp_state") else None
+    if state is not None and state._training_state.name == "FORWARD":
+        state._post_forward(module, (), output)
+
+
+def follow_requires_grad(group: Any, owner: nn.Module) -> None:
+    """Give the gathered parameters of a submodule the ``requires_grad`` of their shards."""
+    for p in group.fsdp_params:
+        if p._module_info.module is owner and hasattr(p, "_unsharded_param"):
+            p._unsharded_param.requires_grad_(p.sharded_param.requires_grad)
+
+
+def forward_gradient_hooks(group: Any) -> None:
+    """Let hooks of ``register_hook`` on sharded parameters get the whole gradients; autograd reaches only the gathered ones."""
+    if "wait_for_unshard" in vars(group):
+        return
+    usual = group.wait_for_unshard
+
+    def wait_for_unshard() -> None:
+        usual()
+        for p in group.fsdp_params:
+            hooks, gathered = p.sharded_param._backward_hooks, getattr(p, "_unsharded_param", None)
+            if hooks and gathered is not None and gathered.requires_grad and gathered._backward_hooks is not hooks:
+                gathered._backward_hooks = hooks
+
+    group.wait_for_unshard = wait_for_unshard

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, cast
 
@@ -11,8 +12,8 @@ from torch import nn
 
 from lightning_dopt._checks import check_int
 from lightning_dopt._part import Part, as_part
-from lightning_dopt.comm.groups import device_backend, unsplit
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.dense import Identity
 from lightning_dopt.compress.quantize import Int4, Int8
@@ -76,12 +77,13 @@ class ShardCodecs(Part):
                 f"ShardCodecs(node_size={self.node_size!r}): must divide the number of ranks, {size}, into several nodes"
             )
 
-    def attach(self, module: nn.Module, ledger: Ledger | None = None) -> Counter:
+    def attach(self, module: nn.Module, ledger: Ledger | None = None, *, mesh: Mesh | None = None) -> Counter:
         """Install the compressed collectives in all submodules passed to ``fully_shard``. Collective with two hops.
 
         Args:
             module: A module with at least one sharded submodule.
             ledger: Counts bytes; ``None`` creates one.
+            mesh: For two hops: the ranks along the axes ``node`` and ``shard``; ``None`` creates one.
 
         Returns:
             The counter. Its ``ledger`` counts bytes. Set its ``step`` to the number of finished optimizer steps before each
@@ -95,7 +97,7 @@ class ShardCodecs(Part):
         shards = _private.shard_modules(module)
         _check_all_sharded(module, bool(shards))
         counter = Counter(self.seed, ledger if ledger is not None else Ledger())
-        hops = self._groups()
+        hops = self._groups(mesh)
         for index, shard in enumerate(shards):
             group = _private.group_of(shard)
             if group is None:
@@ -118,16 +120,11 @@ class ShardCodecs(Part):
             )
         return counter
 
-    def _groups(self) -> tuple[dist.ProcessGroup, dist.ProcessGroup] | None:
+    def _groups(self, mesh: Mesh | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup] | None:
         if self.hops == 1:
             return None
-        from torch.distributed.device_mesh import init_device_mesh
-
-        size = dist.get_world_size()
-        device, shape = (device_backend() or "cpu").partition(":")[0], (size // self.node_size, self.node_size)
-        with unsplit():
-            mesh = init_device_mesh(device, shape, mesh_dim_names=("across", "local"))
-        return mesh.get_group("local"), mesh.get_group("across")
+        mesh = mesh or Mesh(timedelta(minutes=30), node=dist.get_world_size() // self.node_size, shard=self.node_size)
+        return mesh.group("shard"), mesh.group("node")
 
 
 def qsdp(bits: int = 8, block: int = 1024, seed: int = 0) -> ShardCodecs:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from lightning_dopt import Int4, Int8, ShardedStrategy, sharded
 from lightning_dopt.compress import ErrorFeedback, Identity, RandomShift
 from lightning_dopt.strategies import WITHOUT_PLAN
-from lightning_dopt.strategies.wrapping import units
+from lightning_dopt.strategies.sharded.wrapping import units
 from tests.support.trainer_tools import Regressor, adam, mlp, on_ranks, regression, trainer
 
 pytestmark = [

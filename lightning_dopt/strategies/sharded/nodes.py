@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import timedelta
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,15 +14,15 @@ from torch.optim import Optimizer
 
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.engine import equal
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded._private import shard_modules
 from lightning_dopt.sharded.engine import ShardEngine, check_shards
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.base.checks import check_training
+from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
-from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.resume.copies import copied
 
 State = dict[str, Any]
@@ -40,8 +41,8 @@ class NodeReplicas:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.node_size = 0
-        self.world: ProcessGroupWorld | None = None
         self.engine: ShardEngine | None = None
+        self._optimizers: list[Optimizer] = []
         self._restored: State | None = None
         self._final: State | None = None
 
@@ -70,72 +71,41 @@ class NodeReplicas:
         shape = (dist.get_world_size() // self.node_size, self.node_size, 1)
         return init_device_mesh(device.type, shape, mesh_dim_names=("nodes", "data_parallel", "tensor_parallel"))
 
-    def connect(self, trainer: Any, ledger: Ledger, timeout: timedelta, diagnose: Callable[[str, int], str]) -> None:
+    def connect(self, trainer: Any, mesh: Mesh, ledger: Ledger, diagnose: Callable[[str, int], str]) -> PlanDriver:
         """Connect the ranks with the same shards, and give all nodes the weights of the first. Collective.
+
+        Returns:
+            The driver of the plan.
 
         Raises:
             ValueError: the plan does not support the optimizers, or the Trainer's options.
         """
-        module, size = trainer.lightning_module, dist.get_world_size()
-        rows = [list(range(place, size, self.node_size)) for place in range(self.node_size)]
-        group, _ = dist.new_subgroups_by_enumeration(rows, timeout=timeout)
-        assert isinstance(group, dist.ProcessGroup)  # every rank belongs to one
-        self.world = ProcessGroupWorld(timeout, diagnose=diagnose, group=group)
-        self.world.ledger = ledger
+        module, group = trainer.lightning_module, mesh.group("node", purpose="plan")
+        world = ProcessGroupWorld(mesh.timeout, diagnose=diagnose, group=group)
+        world.ledger = ledger
+        _reshard(module)
         with torch.no_grad():
             shards = [_local(p) for p in module.parameters()]
-        equal.share([*shards, *module.buffers()], dist.get_global_rank(group, 0), group)
-        check_training(self.plan, [_private.unwrap_optimizer(o) for o in trainer.optimizers], trainer)
-        self._make_engine(trainer)
+        equal.share(shards, dist.get_global_rank(group, 0), group)
+        driver = PlanDriver(trainer, partial(self._make_engine, module, world), watches=False)
+        driver.check()
+        return driver
 
-    def _make_engine(self, trainer: Any) -> None:
-        assert self.world is not None
-        self._final = None
-        if self.engine is not None:
-            self.engine.close()
-        module = trainer.lightning_module
-        for shard in shard_modules(module):
-            shard.reshard()  # after validation parameters may be others than those of the optimizers
-        self._index = index = OptimizerIndex(module, [_private.unwrap_optimizer(o) for o in trainer.optimizers], 0)
+    def _make_engine(self, module: LightningModule, world: ProcessGroupWorld, index: OptimizerIndex) -> ShardEngine:
+        self._final, self._optimizers = None, index.optimizers
         groups = index.groups if index.several else None
         self.engine = ShardEngine(
-            self.plan, module, self.world, lr=index.lr, optimizers=index.optimizers, gradient_groups=groups
+            self.plan, module, world, lr=index.lr, optimizers=index.optimizers, gradient_groups=groups
         )
+        return self.engine
 
-    def begin(self, trainer: Any) -> None:
+    def begin(self, driver: PlanDriver) -> None:
         """Begin with the present weights, which a checkpoint or hooks may have changed."""
-        self._make_engine(trainer)
-        warn_of_few_rounds(self.plan, trainer)
+        _reshard(driver.module)
+        driver.reconnect()
         restored, self._restored = self._restored, None
         if restored is not None:
-            assert self.engine is not None
-            self.engine.load_state_dict(restored)
-
-    # ------------------------------------------------------------------ the step
-
-    def before_step(self) -> None:
-        """Run what comes before the forward pass of a step."""
-        assert self.engine is not None
-        self.engine.run(self.engine.before_step())
-
-    def after(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
-        """Return a closure that also synchronizes the gradients of an optimizer."""
-        assert self.engine is not None
-        engine = self.engine
-        group = self._index.position(_private.unwrap_optimizer(optimizer)) if self._index.several else 0
-
-        def closure_and_sync() -> Any:
-            out = closure()
-            engine.run(engine.on_gradients(group=group))
-            return out
-
-        return closure_and_sync
-
-    def stepped(self, optimizer: Optimizer) -> None:
-        """Run the syncs after an optimizer step; those of the first optimizer count."""
-        assert self.engine is not None
-        if self._index.position(_private.unwrap_optimizer(optimizer)) == 0:
-            self.engine.run(self.engine.after_step())
+            driver.engine.load_state_dict(restored)
 
     # ------------------------------------------------------------------ the mean of all nodes
 
@@ -150,33 +120,30 @@ class NodeReplicas:
             with torch.no_grad():
                 self.engine.hide_mean()
 
-    def state_dict(self, read: Callable[[], State]) -> State:
-        """Return the state dict that ``read`` returns, with the mean of all nodes. Collective."""
+    @contextmanager
+    def mean(self) -> Iterator[bool]:
+        """Within the block, the module has the mean of all nodes. Yields whether it changes after the block. Collective."""
         if self.engine is None or self.engine.equal or self.engine.shows_mean:
-            return read()
+            yield False
+            return
         self.show()
-        state: State = copied(read())
+        yield True
         self.hide()
-        return state
 
     # ------------------------------------------------------------------ the end
 
-    def end(self) -> None:
+    def end(self, driver: PlanDriver, unite_optimizers: Callable[[], None]) -> None:
         """Run the last syncs, and leave the mean of all replicas in the module."""
         assert self.engine is not None
         own = self._own_state()
         self._final = own if self.engine.equal else copied(own)
-        self.engine.run(self.engine.finish())
-        self.engine.run(self.engine.show_mean())
+        driver.finish()
+        unite_optimizers()
+        self.show()
 
     def close(self) -> None:
-        """Release the connections. Not collective."""
-        if self.engine is not None:
-            self.engine.close()
+        """Release the engine."""
         self.engine = None
-        if self.world is not None:
-            self.world.close()
-        self.world = None
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -188,7 +155,7 @@ class NodeReplicas:
         state: State = {"engine": engine.state_dict()}
         if not engine.equal:
             state["weights"] = engine.own_weights()
-            state["optimizers"] = [_shards_of(optimizer) for optimizer in self._index.optimizers]
+            state["optimizers"] = [_shards_of(optimizer) for optimizer in self._optimizers]
         return state
 
     def rank_state(self) -> State | None:
@@ -206,6 +173,12 @@ class NodeReplicas:
             for optimizer, states in zip(optimizers, own.get("optimizers", ()), strict=False):
                 _load_shards(_private.unwrap_optimizer(optimizer), states)
         self._restored = own["engine"]
+
+
+def _reshard(module: LightningModule) -> None:
+    """Free gathered weights: after validation they may be registered in place of the optimizers' parameters."""
+    for shard in shard_modules(module):
+        shard.reshard()
 
 
 def _shards_of(optimizer: Optimizer) -> list[State]:

@@ -3,39 +3,58 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any, Literal
 
+import torch
 from torch.optim import Optimizer
 
 from lightning_dopt import plans
-from lightning_dopt._checks import check_choice, check_int
+from lightning_dopt._checks import check_choice, check_flag, check_int
 from lightning_dopt._part import as_part
 from lightning_dopt.comm import SyncError, outside
+from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
-from lightning_dopt.lightning import ModelParallelStrategy, TrainerFn
+from lightning_dopt.lightning import (
+    Accelerator,
+    CheckpointIO,
+    ClusterEnvironment,
+    LightningModule,
+    ModelParallelStrategy,
+    Precision,
+    TrainerFn,
+)
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import Counter, ShardCodecs
 from lightning_dopt.sharded._private import shard_modules
+from lightning_dopt.sharded.agreement import UnitAgreement
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.meter import log_ledger
-from lightning_dopt.strategies.nodes import NodeReplicas
+from lightning_dopt.strategies.base.whole import wait_for_all
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.sharded_checkpoints import HasShards, ShardedCheckpoints
-from lightning_dopt.strategies.wrapping import SHARDED_HERE, AfterForward, shard
+from lightning_dopt.strategies.sharded import _lightning, folders, guards, start
+from lightning_dopt.strategies.sharded.checkpoints import ShardedCheckpoints
+from lightning_dopt.strategies.sharded.nodes import NodeReplicas
+from lightning_dopt.strategies.sharded.steps import ShardedSteps
+from lightning_dopt.strategies.sharded.wrapping import SHARDED_HERE, AfterForward, refuse_mixed_dtypes, shard
+
+folders.let_modules_load_folders()
 
 
-class ShardedStrategy(HasShards, ModelParallelStrategy):
+class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
     """FSDP2 with compressed all-gathers and reduce-scatters: QSDP, ZeRO++. See :class:`ShardCodecs`.
 
     Parameters, gradients and optimizer states are sharded over all ranks. A module that calls ``fully_shard`` in its
     ``configure_model`` is not changed; any other module is sharded by the strategy. The optimizer updates exact shards; forward
     and backward, also in validation, use the decoded weights. Checkpoints are those of ``ModelParallelStrategy``, with exact
-    weights, and a small file for each rank with which a run resumes bit for bit.
+    weights, and a small file for each rank with which a run resumes bit for bit. All ranks start from the weights and buffers of
+    rank 0. Code that needs all weights outside of a step belongs into :meth:`whole_model`.
 
     Args:
         weights: Compresses weights in all-gathers; ``None`` sends them unchanged.
@@ -53,6 +72,13 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
         save_distributed_checkpoint: Save a folder with a shard from each rank instead of one file.
         timeout: See ``ModelParallelStrategy``.
         process_group_backend: See ``ModelParallelStrategy``.
+        find_unused_parameters: Let ranks use different parts of the module in a step, as with DDP. It costs a round trip of 16
+            bytes before each collective. With ``False`` all ranks must use the same parts, which is not checked.
+        accelerator: See ``DDPStrategy``.
+        parallel_devices: See ``DDPStrategy``.
+        cluster_environment: See ``DDPStrategy``.
+        checkpoint_io: See ``DDPStrategy``. It writes the ranks' own files, and the main one if that is a single file.
+        precision_plugin: See ``DDPStrategy``.
 
     Raises:
         ValueError: an argument that cannot work, when the strategy or the Trainer is made.
@@ -71,6 +97,13 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
         save_distributed_checkpoint: bool = True,
         timeout: timedelta | float = timedelta(minutes=30),
         process_group_backend: str | None = None,
+        *,
+        find_unused_parameters: bool = True,
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
     ) -> None:
         name = type(self).__name__
         check_choice(name, "after_forward", after_forward, ("free", "node", "keep", "auto"))
@@ -97,11 +130,21 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
             process_group_backend=process_group_backend,
             timeout=timeout,
         )
+        # ModelParallelStrategy does not hand these to its base classes.
+        self._accelerator, self._precision_plugin, self._checkpoint_io = accelerator, precision_plugin, checkpoint_io
+        self.parallel_devices, self.cluster_environment = parallel_devices, cluster_environment
+        self.find_unused_parameters = check_flag(name, "find_unused_parameters", find_unused_parameters)
         self.hops, self.node_size, self.after_forward = hops, node_size, after_forward
         self.wrap = list(wrap) if wrap is not None else None
         self._whole_files = not save_distributed_checkpoint
         self.steps = 0
         self._counter: Counter | None = None
+        self._hooks = start.GradientHooks()
+        self._patches = ExitStack()
+        self._mesh: Mesh | None = None
+        """The ranks by node."""
+        self._sharing: Mesh | None = None
+        """The ranks that share one replica, along the axis ``"shard"``."""
         self._nodes = NodeReplicas(plan) if plan is not None else None
         self._checkpoints: ShardedCheckpoints = ShardedCheckpoints(self)
 
@@ -132,40 +175,73 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
         if self._nodes is not None:
             self._nodes.check(node_size, size, self.precision_plugin)
 
+    @contextmanager
+    def model_sharded_context(self) -> Iterator[None]:
+        """Within the block, in which ``configure_model`` runs, ``fully_shard`` starts from the weights of rank 0."""
+        self._hooks.keep(self._trainer.lightning_module)
+        with super().model_sharded_context(), start.sharing_weights(self.root_device):
+            yield
+
     def setup(self, trainer: Any) -> None:
         """Shard the module if it has not done so, create its optimizers, and install the codecs.
 
         Raises:
-            ValueError: ``wrap`` or ``after_forward`` for a module that shards itself.
+            ValueError: ``wrap`` or ``after_forward`` for a module that shards itself; a unit with several dtypes.
         """
-        module = self.lightning_module
+        module, fitting = self.lightning_module, trainer.state.fn == TrainerFn.FITTING
         assert module is not None
+        if fitting:
+            guards.refuse_callbacks(trainer.callbacks)
+        self._hooks.keep(module)
+        with self._answers("start of the shards"):
+            self._shard(module)
+        with _private.configures_model(module):
+            super().setup(trainer)
+        refuse_mixed_dtypes(module)
+        guards.guard(module)
+        self._hooks.restore(module)
+        self._patches = _lightning.around_loops(trainer, self._calls.free, guards.explained)
+        if fitting:
+            self._new_ledger()
+            self.steps = 0
+        self._connect(module)
+        if fitting and self._nodes is not None:
+            assert self._mesh is not None
+            self.driver = self._nodes.connect(trainer, self._mesh, self.ledger, self._diagnose)
+        if fitting:
+            self._signal = StopSignal(trainer, lambda: True, self._reduce_stop, late=False)
+        self._loads.watch()
+
+    def _shard(self, module: LightningModule) -> None:
+        """Shard rank 0's weights, unless the module is sharded, and give all ranks its buffers. Collective."""
         plan = None if self._nodes is None else self._nodes.plan
         options = f"{self.codecs!r}, wrap={self.wrap!r}, after_forward={self.after_forward!r}, between={plan!r}"
-        refuse_unequal_ranks(options, module)
+        refuse_unequal_ranks(f"{options}, find_unused_parameters={self.find_unused_parameters}", module)
         if not shard_modules(module):
-            shard(module, self.wrap, self.device_mesh["data_parallel"], self._kept, self._node_size)
+            with start.sharing_weights(self.root_device):
+                shard(module, self.wrap, self.device_mesh["data_parallel"], self._kept, self._node_size)
         elif module not in SHARDED_HERE and (self.wrap is not None or self.after_forward not in ("free", "auto")):
             raise ValueError(
                 f"ShardedStrategy(wrap, after_forward): {type(module).__name__} calls fully_shard itself; leave them out"
             )
-        with _private.configures_model(module):
-            super().setup(trainer)
-        self._counter = self.codecs.attach(module, self.ledger)
+        sharded = start.sharded_parameters(module)
+        others = [p for name, p in module.named_parameters() if name not in sharded]
+        start.share([*others, *module.buffers()], self.root_device)
+
+    def _connect(self, module: LightningModule) -> None:
+        """Create the process groups, and install the collectives in the module. Collective."""
+        size = self._node_size if self._nodes is not None or self.codecs.hops == 2 else self.world_size
+        mesh = self._mesh = self._mesh or Mesh(self.timeout, node=self.world_size // size, shard=size)
+        self._counter = self.codecs.attach(module, self.ledger, mesh=mesh)
+        self._counter.step = self.steps
         for optimizer in self.optimizers:
             for part in getattr(optimizer, "optimizers", (optimizer,)):  # of Combined
                 if isinstance(part, Dion2):
                     part.ledger = self.ledger
-        if trainer.state.fn == TrainerFn.FITTING:
-            self.ledger.entries.clear()
-            self.ledger.outside = outside.tally()
-            self.steps = 0
-        self._counter.step = self.steps
-        if self._nodes is not None and trainer.state.fn == TrainerFn.FITTING:
-            assert self._timeout is not None
-            self._nodes.connect(trainer, self.ledger, self._timeout, self._diagnose)
-        if trainer.state.fn == TrainerFn.FITTING:
-            self._signal = StopSignal(trainer, lambda: True, self._reduce_stop, late=False)
+        sharing = self._sharing = self._sharing or (mesh if self._nodes else Mesh(self.timeout, shard=self.world_size))
+        group = sharing.group("shard", "gloo", "units") if self.find_unused_parameters else None
+        outside_step = partial(wait_for_all, "ShardedStrategy: a call of the module outside of a step", self.timeout)
+        self._units = UnitAgreement(module, group, self.root_device, outside_step)
 
     @property
     def _step(self) -> int:
@@ -185,6 +261,7 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks. If the connection to a rank is lost, print which one."""
+        guards.explain(exception)
         if self._watch is not None and isinstance(exception, Exception) and _private.is_lost_connection(exception):
             who = self._diagnose("sharded training", self.steps)
             error = SyncError(
@@ -197,66 +274,61 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
     # ------------------------------------------------------------------ the step
 
     def _start_training(self) -> None:
-        """Start the plan between nodes, from the weights that were created or loaded."""
-        assert self.lightning_module is not None
-        if self._nodes is not None:
-            self._nodes.begin(self.lightning_module.trainer)
+        """Start from the weights that were created or loaded."""
+        self._follow_hooks()
+        self._loads.stop()
+        if self._nodes is not None and self.driver is not None:
+            self._nodes.begin(self.driver)
         self._checkpoints.trained = True
-
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run syncs between nodes that come before the forward pass, then the module's training step."""
-        if self._nodes is not None:
-            self._nodes.before_step()
-        return super().training_step(*args, **kwargs)
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, with messages between nodes before and after; the next forward draws new random numbers."""
         assert self._counter is not None
         assert self.lightning_module is not None
-        if self._nodes is not None:
-            closure = self._nodes.after(closure, optimizer)
+        if self.driver is not None:
+            closure = self.driver.wrap(closure, optimizer)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if self._nodes is not None:
-            self._nodes.stepped(optimizer)
+        self._calls.free()
+        if self.driver is not None and self.driver.is_clock(optimizer):
+            self.driver.after_step()
         self.steps += 1
         self._counter.step = self.steps
-        log_ledger(self.lightning_module, self.ledger, self.steps)
+        if self._trains or self.lightning_module.automatic_optimization:  # not in a hook at the end of an epoch
+            log_ledger(self.lightning_module, self.ledger, self.steps)
         return out
-
-    def on_validation_start(self) -> None:
-        """Validate the mean of all nodes."""
-        super().on_validation_start()
-        if self._nodes is not None:
-            self._nodes.show()
-
-    def on_validation_end(self) -> None:
-        """Continue with the weights of each node."""
-        if self._nodes is not None:
-            self._nodes.hide()
-        super().on_validation_end()
 
     def finish_training(self) -> None:
         """Leave the mean of all nodes in the module."""
-        assert self.lightning_module is not None
-        self._checkpoints.resume.on_train_end(self.lightning_module.trainer)
-        if self._nodes is not None:
-            self._nodes.end()
+        self._checkpoints.resume.on_train_end(self._trainer)
+        if self._nodes is not None and self.driver is not None:
+            self._nodes.end(self.driver, self._unite_optimizers)
 
     def teardown(self) -> None:
         """Release what belongs to this fit."""
-        if self._nodes is not None and not self.interrupted:
-            self._nodes.close()
+        failed = self.interrupted
+        if self._units is not None:
+            self._units.close()
+            self._loads.stop()
+        self._patches.close()
+        if not failed:
+            self._calls.free()
         super().teardown()
+        if not failed:
+            for part in (self._nodes, self._mesh, self._sharing):
+                if part is not None:
+                    part.close()
 
     # ------------------------------------------------------------------ checkpoints
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; the mean of all nodes if they differ, and nothing in a failed run."""
+        self._refuse_within_whole_model()
         if self.interrupted:
             return {}
         self._count_gathered(self.lightning_module.parameters() if self.lightning_module is not None else ())
-        read = super().lightning_module_state_dict
-        return read() if self._nodes is None else self._nodes.state_dict(read)
+        with nullcontext(False) if self._nodes is None else self._nodes.mean() as swapped:
+            state = super().lightning_module_state_dict()
+            return {key: _cloned(value) for key, value in state.items()} if swapped else state
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; nothing in a failed run."""
@@ -279,3 +351,14 @@ class ShardedStrategy(HasShards, ModelParallelStrategy):
         if self._counter is not None:
             self._counter.step = self.steps
         return checkpoint
+
+    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+        """Load the weights as ``on_load_checkpoint`` has left them."""
+        self._checkpoints.load_weights(checkpoint["state_dict"], strict)
+        self._loads.forget()
+        if self._loads.watches:
+            self._loads.watch()
+
+
+def _cloned(value: Any) -> Any:
+    return value.clone() if isinstance(value, torch.Tensor) else value

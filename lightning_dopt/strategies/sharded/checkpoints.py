@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,22 +13,15 @@ import torch
 
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.base import BaseStrategy
-from lightning_dopt.strategies.nodes import NodeReplicas
 from lightning_dopt.strategies.resume import ExactResume, shard_folders
 from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
+from lightning_dopt.strategies.sharded import _lightning, folders
+from lightning_dopt.strategies.sharded.steps import ShardedSteps
 
 State = dict[str, Any]
 KEY = "lightning_dopt.sharded"
 """Entry of the checkpoint with the counters, the checksums of the shards, and the name of the ranks' files."""
-
-
-class HasShards(BaseStrategy):
-    """A strategy that shards the model."""
-
-    steps: int
-    _nodes: NodeReplicas | None
 
 
 class ShardedCheckpoints:
@@ -36,13 +31,14 @@ class ShardedCheckpoints:
         strategy: The strategy; it calls these methods from its hooks with similar names.
     """
 
-    def __init__(self, strategy: HasShards) -> None:
+    def __init__(self, strategy: ShardedSteps) -> None:
         self.strategy = strategy
         self.resume = ExactResume()
         self.trained = False
         """Whether the module holds the weights of a fit, so that a checkpoint can resume it."""
         self.weights_only: bool | None = None
         """The option of the present load."""
+        self._own: tuple[State, bool] | None = None
 
     def save(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
         """Write a small file for each rank, then the shards, then remove the files of the save before.
@@ -97,13 +93,17 @@ class ShardedCheckpoints:
             read: Loads from a local path. Collective.
         """
         s = self.strategy
-        assert s.lightning_module is not None
+        module = s.lightning_module
+        assert module is not None
         s.store.all_load = True
+        self._own = None
         disks, leader = s.store.writers(), s.local_rank == 0
 
         def read_here(local: str) -> State:
-            with _private.own_paths(s):
-                return read(local)
+            weights = self._other_weights(local, str(path))
+            with _private.own_paths(s), nullcontext() if weights is None else _lightning.without_weights():
+                checkpoint = read(local)
+            return checkpoint | {"state_dict": module.state_dict() if weights is None else weights}
 
         with shard_folders.on_this_disk(disks, path, leader) as here:
             main = s.store.find(path, lambda _: shard_folders.read_head(here, self.weights_only), KEY, "ranks")
@@ -116,6 +116,31 @@ class ShardedCheckpoints:
         if s.lightning_module.trainer.state.fn == TrainerFn.FITTING:
             self._restore_own(replace(main, read=s.checkpoint_io.load_checkpoint), entry, checkpoint)
         return checkpoint
+
+    def _other_weights(self, local: str, path: str) -> State | None:
+        """The whole weights of a checkpoint with other keys than the module's, which its hooks will change back."""
+        assert self.strategy.lightning_module is not None
+        own = set(self.strategy.lightning_module.state_dict())
+        if os.path.isdir(local):
+            saved = folders.weight_names(local)
+            # Entries that are dictionaries, such as extra state, are stored by their keys.
+            same = all(name in saved or any(key.startswith(f"{name}.") for key in saved) for name in own)
+            return None if same else folders.read_weights(local, path)
+        weights: State = shard_folders.read_head(local, self.weights_only).get("state_dict", {})
+        return None if own <= set(weights) else weights
+
+    def load_weights(self, state: State, strict: bool) -> None:
+        """Load the state dict that the module's hooks have seen, and then what this rank has of its own."""
+        s = self.strategy
+        mine, same_nodes = self._own or ({}, False)
+        self._own = None
+        assert s.lightning_module is not None
+        s.lightning_module.load_state_dict(state, strict=strict)
+        if s._nodes is not None and same_nodes:
+            s._nodes.restore(mine, s.optimizers, s.lightning_module)
+        for name, buffer in _saved_buffers(s.lightning_module).items():
+            if name in mine.get("buffers", ()):
+                buffer.copy_(mine["buffers"][name])
 
     def _restore_own(self, main: Main, entry: State, checkpoint: State) -> None:
         """Add this rank's file. Checkpoints of format 1 have such files only with ``between``, and only its state in them."""
@@ -135,17 +160,14 @@ class ShardedCheckpoints:
             )
         if mine is None:
             return
-        if s._nodes is not None and same_nodes:
-            s._nodes.restore(mine, s.optimizers, s.lightning_module)
+        self._own = mine, same_nodes
         if "resume" in mine:
             checkpoint["loops"] = mine["loops"]
             s.ledger.load_state_dict(mine["ledger"])
             self.resume.load_state(mine["resume"], checkpoint)
-            for name, buffer in _saved_buffers(s.lightning_module).items():
-                buffer.copy_(mine["buffers"].get(name, buffer))
 
 
 def _saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """The buffers that belong to a checkpoint. Each rank has its own, and a sharded checkpoint keeps those of one."""
-    saved = set(module.state_dict(keep_vars=True))
-    return {name: b.detach() for name, b in module.named_buffers() if name in saved and not hasattr(b, "to_local")}
+    saved = {id(tensor) for tensor in module.state_dict(keep_vars=True).values()}
+    return {name: b.detach() for name, b in module.named_buffers() if id(b) in saved and not hasattr(b, "to_local")}

@@ -1,0 +1,185 @@
+"""Steps of a sharded module, in which ranks may use different units, and the whole model outside of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._patch import patched
+from lightning_dopt.comm import outside
+from lightning_dopt.sharded._private import shard_modules, without_sharding
+from lightning_dopt.sharded.agreement import UnitAgreement
+from lightning_dopt.strategies.base.whole import WholeModel, tensors_of
+from lightning_dopt.strategies.sharded import guards
+from lightning_dopt.strategies.sharded.calls import Calls
+from lightning_dopt.strategies.sharded.nodes import NodeReplicas
+from lightning_dopt.strategies.sharded.start import UNEQUAL_CHANGES, LateLoads, sharded_parameters, take_values
+
+T = TypeVar("T")
+
+
+class ShardedSteps(WholeModel):
+    """Runs the steps of a sharded module. Derived classes set :attr:`_units` in ``setup``."""
+
+    steps: int
+    _nodes: NodeReplicas | None
+    _units: UnitAgreement | None = None
+
+    @property
+    def _loads(self) -> LateLoads:
+        assert self.lightning_module is not None
+        return LateLoads.of(self.lightning_module)
+
+    @property
+    def _calls(self) -> Calls:
+        assert self.lightning_module is not None
+        return Calls.of(self.lightning_module)
+
+    # ------------------------------------------------------------------ steps
+
+    @contextmanager
+    def _agreed_step(self) -> Iterator[None]:
+        """Within the block, ranks may use different units.
+
+        Raises:
+            ValueError: only some ranks have loaded weights since the last step.
+        """
+        assert self._units is not None
+        with self._units.step(), patched(self._calls, in_step=True):
+            yield
+            if not self._units.settle(self._loads.forget()):
+                raise ValueError(UNEQUAL_CHANGES.format("the model"))
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run syncs between nodes that come before the forward pass, then the module's training step."""
+        if self.driver is not None:
+            self.driver.before_step()
+        by_hand = not self._trainer.lightning_module.automatic_optimization
+        with self._agreed_step(), patched(self, _trains=True), patched(self._calls, by_hand=by_hand):
+            return super().training_step(*args, **kwargs)
+
+    def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        """Run the backward pass; the hooks after it see all gradients.
+
+        Raises:
+            ValueError: the loss was computed from shards.
+        """
+        guards.refuse_sharded_loss(closure_loss)
+        self._calls.end_forward(closure_loss)
+        module = self.lightning_module
+        assert module is not None
+        usual = module.backward
+
+        def backward(*args: Any, **kwargs: Any) -> None:
+            with self._agreed_step():
+                usual(*args, **kwargs)
+
+        with patched(module, backward=backward):
+            return super().backward(closure_loss, *args, **kwargs)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step."""
+        with self._agreed_step():
+            return super().validation_step(*args, **kwargs)
+
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step."""
+        with self._agreed_step():
+            return super().test_step(*args, **kwargs)
+
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step."""
+        with self._agreed_step():
+            return super().predict_step(*args, **kwargs)
+
+    # ------------------------------------------------------------------ collectives of the user within a step
+
+    def _settle(self, group: Any = None) -> None:
+        """Let ranks that need more units catch up: they cannot while this rank waits in another collective."""
+        if self._units is not None and group in (None, torch.distributed.group.WORLD):
+            self._units.settle()
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a tensor over all ranks, by default to the mean."""
+        self._settle(group)
+        return super().reduce(tensor, group, reduce_op)
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        """Stack the tensors of all ranks."""
+        self._settle(group)
+        return super().all_gather(tensor, group, sync_grads)
+
+    def broadcast(self, obj: T, src: int = 0) -> T:
+        """Send plain data of rank ``src`` to all ranks."""
+        self._settle()
+        return super().broadcast(obj, src)
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for all ranks."""
+        self._settle()
+        super().barrier(*args, **kwargs)
+
+    # ------------------------------------------------------------------ evaluation
+
+    def _follow_hooks(self) -> None:
+        """Before the first step, give all ranks what hooks have loaded on rank 0. Collective."""
+        if self._loads.watches:
+            with self._answers("start of the shards"):
+                self._loads.follow()
+
+    def on_validation_start(self) -> None:
+        """Validate the mean of all nodes."""
+        super().on_validation_start()
+        self._follow_hooks()
+        if self._nodes is not None:
+            self._nodes.show()
+
+    def on_validation_end(self) -> None:
+        """Continue with the weights of each node."""
+        if self._nodes is not None:
+            self._nodes.hide()
+        super().on_validation_end()
+
+    def on_test_start(self) -> None:
+        """Test the weights of rank 0."""
+        super().on_test_start()
+        self._follow_hooks()
+
+    def on_predict_start(self) -> None:
+        """Predict with the weights of rank 0."""
+        super().on_predict_start()
+        self._follow_hooks()
+
+    # ------------------------------------------------------------------ the whole model
+
+    def _is_spread(self) -> bool:
+        return self.lightning_module is not None and bool(shard_modules(self.lightning_module))
+
+    def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
+        module = self.lightning_module
+        assert module is not None
+        self._loads.follow()
+        values = {}
+        with nullcontext() if self._nodes is None else self._nodes.mean():
+            sharded = sharded_parameters(module)
+            for name, tensor in tensors_of(module):
+                value = sharded.get(name, tensor).detach()
+                if hasattr(value, "to_local"):
+                    outside.count(value.to_local().nbytes * (value.device_mesh.size() - 1))
+                    value = value.to(self.root_device).full_tensor()
+                values[name] = value.to(device, copy=True)
+        return values
+
+    def _ordinary_module(self) -> AbstractContextManager[None]:
+        assert self.lightning_module is not None
+        return without_sharding(self.lightning_module, __package__)
+
+    def _take_values(self, values: Mapping[str, Tensor]) -> None:
+        assert self.lightning_module is not None
+        take_values(self.lightning_module, values, sharded_parameters(self.lightning_module))
+        if self._loads.watches:
+            self._loads.watch()
