@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import logging
 import os
 import platform
 import shutil
@@ -28,6 +29,8 @@ LEAST = 1 << 14
 THREADS = 2
 """Most threads of torch with which the loops are used: they take one, tensor operations take all."""
 _state: dict[str, Any] = {}
+_log = logging.getLogger("lightning.pytorch.lightning_dopt")
+"""Lightning shows its lines of information, and the user silences them in one place."""
 
 
 def available(flat: Tensor) -> bool:
@@ -48,6 +51,8 @@ def _load() -> None:
         except OSError:  # of a file system that forbids it, for example
             _state["library"] = None
     elif "build" not in _state:
+        if shutil.which("cc") is not None and os.environ.get("LOCAL_RANK", "0") == "0":
+            _log.info("lightning_dopt compiles loops for its codecs with cc, once, into %s", library().parent)
         _state["build"] = threading.Thread(target=build, name="dopt-build", daemon=True)
         _state["build"].start()
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -16,6 +17,8 @@ from lightning_dopt._random import key
 
 Shape = Sequence[int]
 T = TypeVar("T")
+Rule = Callable[[Sequence[tuple[float, Any]], Tensor], None]
+"""A combine rule, see :class:`~lightning_dopt.combine.Combine`."""
 
 
 def numel(shape: Shape) -> int:
@@ -133,6 +136,15 @@ class Compressor(Codec):
         """Add the tensor with these :meth:`coefficients` to ``out`` in place."""
         out.add_(coefficients.view(out.shape))
 
+    def add_combined(
+        self, rule: Rule, messages: Sequence[tuple[float, Tensor]], out: Tensor, scale: float, seed: int
+    ) -> None:
+        """Combine the :meth:`coefficients` of weighted messages, times ``scale``, and add the tensor with the result to ``out``."""
+        decode = partial(self.coefficients, shape=out.shape, dtype=out.dtype, seed=seed)
+        first = decode(messages[0][1])  # the others are decoded one at a time, for memory
+        vectors = [first.detach, *(partial(decode, payload) for _, payload in messages[1:])]
+        self.add_coefficients(combined(rule, [weight for weight, _ in messages], vectors, scale, first), out)
+
     def roundtrip(self, x: Tensor, seed: int = 0) -> Tensor:
         """Return the tensor that a receiver decodes for ``x``: ``decode(encode(x))``, in the shape and dtype of ``x``."""
         return self.decode(self.encode(x, seed), x.shape, x.dtype, seed)
@@ -241,6 +253,19 @@ class Room:
 
 
 ManyRounds = Generator[Tensor, Tensor, tuple[list[Tensor], list[Tensor]]]
+
+
+def combined(
+    rule: Rule, weights: Sequence[float], vectors: Sequence[Callable[[], Tensor]], scale: float, like: Tensor
+) -> Tensor:
+    """Apply a combine rule to vectors like ``like``, times ``scale``; each is created when the rule asks for it."""
+
+    def add(vector: Callable[[], Tensor], out: Tensor, weight: float) -> None:
+        out.add_(vector(), alpha=weight * scale)
+
+    result = torch.zeros_like(like)
+    rule([(weight, partial(add, vector)) for weight, vector in zip(weights, vectors, strict=True)], result)
+    return result
 
 
 def together(comms: Sequence[Generator[Tensor, Tensor, T]]) -> Generator[Tensor, Tensor, list[T]]:

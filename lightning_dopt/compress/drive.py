@@ -10,7 +10,16 @@ from torch.nn.functional import pad
 
 from lightning_dopt._checks import check_int
 from lightning_dopt.compress import _native as native
-from lightning_dopt.compress._wire import FlatCompressor, as_bytes, block_count, pack_signs, section, signs_of, tiles
+from lightning_dopt.compress._wire import (
+    FlatCompressor,
+    as_bytes,
+    block_count,
+    pack_signs,
+    peaks,
+    section,
+    signs_of,
+    tiles,
+)
 from lightning_dopt.compress.base import Shape, numel
 
 _FLOAT = torch.finfo(torch.float32)
@@ -68,10 +77,13 @@ class DRIVE(FlatCompressor):
         generator = torch.Generator(flat.device).manual_seed(seed)
         flips = torch.randint(256, (width // 8,), generator=generator, dtype=torch.uint8, device=flat.device)
         scales, signs = [], []
+        scratch, flipped = flat.new_empty(0), signs_of(flips)
         for first, last, _ in tiles(count * width, width, flat.device):
-            x = pad(flat[first:last], (0, max(0, last - flat.numel()))).view(-1, width)
-            peak = x.abs().amax(1, keepdim=True).clamp_(min=_FLOAT.tiny)  # so that squares stay within float32
-            rotated = _hadamard(x.div_(peak).mul_(signs_of(flips)))
+            part = flat[first:last] if last <= flat.numel() else pad(flat[first:], (0, last - flat.numel()))
+            part = part.view(-1, width)
+            x = scratch.resize_(part.shape)
+            peak = peaks(part, x.new_empty(len(x)), x).clamp_(min=_FLOAT.tiny)[:, None]  # squares stay within float32
+            rotated = _hadamard(torch.div(part, peak, out=x).mul_(flipped))
             signs.append(pack_signs(rotated.view(-1)))
             scale = x.mul_(x).sum(1).div_(rotated.abs_().sum(1).clamp_(min=_FLOAT.tiny))
             scales.append(as_bytes(scale.mul_(peak.view(-1)).clamp_(max=_FLOAT.max / width)))

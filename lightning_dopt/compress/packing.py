@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,12 +13,11 @@ from torch import Tensor
 from lightning_dopt import _later
 from lightning_dopt._random import key
 from lightning_dopt.compress._wire import section, span
-from lightning_dopt.compress.base import Compressor, Room, Rounds, Shape, Share, numel, together
+from lightning_dopt.compress.base import Compressor, Room, Rounds, Rule, Shape, Share, numel, together
 
 Scale = Callable[[Shape, Compressor], float]
 _STACK = 1 << 20
 """Elements that are encoded in one pass at most: they are copied next to each other."""
-Rule = Callable[[Sequence[tuple[float, Any]], Tensor], None]
 
 
 @dataclass(frozen=True)
@@ -122,21 +120,30 @@ class Packing:
             if len(piece.stretches) != 1:  # take returned a copy
                 piece.give(target, out)
 
+    def decode_sum(self, messages: Sequence[tuple[float, Tensor]], out: Tensor, seed: int) -> Tensor:
+        """Overwrite the flat tensor ``out`` with the weighted sum of the decoded messages, and return it."""
+        for piece, parts, target in self._cleared(messages, out):
+            for weight, part in parts:
+                piece.codec.decode_add(part, target, weight * piece.scale, _seed(piece, seed))
+        return out
+
     def combine(self, rule: Rule, messages: Sequence[tuple[float, Tensor]], out: Tensor, seed: int) -> None:
-        """Combine weighted messages by their :meth:`Compressor.coefficients`, and add the result to the flat tensor ``out``."""
+        """Overwrite the flat tensor ``out`` with weighted messages, combined by their :meth:`Compressor.coefficients`."""
+        for piece, parts, target in self._cleared(messages, out):
+            piece.codec.add_combined(rule, parts, target, piece.scale, _seed(piece, seed))
+
+    def _cleared(
+        self, messages: Sequence[tuple[float, Tensor]], out: Tensor
+    ) -> Iterator[tuple[Piece, list[tuple[float, Tensor]], Tensor]]:
+        """For each piece, its part of each message, and zeros to add to, which are in ``out`` afterwards."""
         start = 0
         for piece in self.pieces:
-            parts = [(weight, payload[start : start + piece.nbytes]) for weight, payload in messages]
+            parts = [(weight, span(payload, start, start + piece.nbytes)) for weight, payload in messages]
             start += piece.nbytes
-            decode = partial(piece.codec.coefficients, shape=piece.shape, dtype=out.dtype, seed=_seed(piece, seed))
-            first = decode(parts[0][1])  # the others are decoded one at a time, for memory
-            combined = torch.zeros_like(first)
-            adds = [partial(_add, first.detach, piece.scale)]
-            adds += [partial(_add, partial(decode, part), piece.scale) for _, part in parts[1:]]
-            rule([(weight, add) for (weight, _), add in zip(parts, adds, strict=True)], combined)
-            target = piece.take(out)
-            piece.codec.add_coefficients(combined, target)
-            if len(piece.stretches) != 1:  # take returned a copy
+            scattered = len(piece.stretches) != 1
+            target = out.new_zeros(piece.shape) if scattered else piece.take(out).zero_()
+            yield piece, parts, target
+            if scattered:
                 piece.give(target, out)
 
     def check(self, payload: Tensor, refuse: Callable[[str], Exception] = ValueError) -> None:
@@ -230,10 +237,6 @@ def _stacked(parts: Sequence[Share], shapes: Sequence[Shape]) -> list[Share]:
             found.append((codec, group))
         group.extend(members)
     return found
-
-
-def _add(decoded: Callable[[], Tensor], scale: float, out: Tensor, weight: float) -> None:
-    out.add_(decoded(), alpha=weight * scale)
 
 
 def _refuse_numbers(codec: Compressor, refuse: Callable[[str], Exception], total: list[float]) -> None:

@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_dopt._checks import check_float
 from lightning_dopt.compress import _native as native
 from lightning_dopt.compress._codes import check_below, pack_positions, unpack_positions
-from lightning_dopt.compress._wire import TILE, FlatCompressor, as_bytes, section
+from lightning_dopt.compress._wire import DEVICE_TILE, TILE, FlatCompressor, as_bytes, section, span
 from lightning_dopt.compress.base import Rounds, Shape, numel
 
 _SAMPLE = 1 << 14
@@ -54,7 +54,7 @@ class TopK(_Sparse):
         """Values, then positions."""
         index = largest(flat, self.kept(flat.shape))
         width = index_bytes(flat.numel())
-        return torch.cat([as_bytes(flat.index_select(0, index)), pack_positions(index, 8 * width)])
+        return torch.cat([as_bytes(flat.gather(0, index)), pack_positions(index, 8 * width)])
 
     def values_at(self, shape: Shape) -> tuple[int, int]:
         """Location of the ``k`` values."""
@@ -64,9 +64,12 @@ class TopK(_Sparse):
         """Add the values at their positions, which are distinct, so the result is deterministic."""
         k, width = self.kept(flat.shape), index_bytes(flat.numel())
         values = section(payload, 0, k, torch.float32)
-        index = unpack_positions(payload[4 * k :], k, 8 * width)
-        check_below(self, index, flat.numel())
-        flat.index_add_(0, index, values.to(flat.dtype), alpha=weight)
+        step = TILE // 8 if flat.is_cpu else DEVICE_TILE  # int64 positions stay in cache
+        for first in range(0, k, step):
+            part = span(values, first, min(first + step, k))
+            index = unpack_positions(payload[4 * k + width * first :], len(part), 8 * width)
+            check_below(self, index, flat.numel())
+            flat.scatter_add_(0, index, part.to(flat.dtype) * weight)  # in half the time of index_add_
 
 
 class RandK(_Sparse):
@@ -155,15 +158,34 @@ def largest(flat: Tensor, k: int) -> Tensor:
     """
     d = flat.numel()
     if flat.device.type == "cpu" and d >= 4 * _SAMPLE:
-        sample = flat[:: d // _SAMPLE].abs()
+        sample = flat[:: d // _SAMPLE | 1].abs()  # an even stride would see only some columns of a matrix
         expected = k / d * sample.numel()
         rank = math.ceil(expected + 4 * math.sqrt(expected) + 4)
         if rank <= sample.numel() // 2:
-            threshold = float(sample.topk(rank, sorted=False).values.min())
-            index = at_least(flat, threshold, rare=20 * k <= d)
+            above = sample.topk(rank, sorted=False).values
+            index = at_least(flat, float(above.min()), rare=20 * k <= d)
             if index.numel() >= k:
-                return index.index_select(0, flat.index_select(0, index).abs_().topk(k, sorted=False).indices)
+                magnitudes = flat.index_select(0, index).abs_()
+                doubtful = math.ceil(2 * (rank - expected))
+                if 20 * k > d and doubtful < rank:
+                    return _without_smallest(index, magnitudes, k, float(above.kthvalue(doubtful).values))
+                return index.index_select(0, magnitudes.topk(k, sorted=False).indices)
     return flat.abs().topk(k, sorted=False).indices
+
+
+def _without_smallest(index: Tensor, magnitudes: Tensor, k: int, bound: float) -> Tensor:
+    """Keep the ``k`` entries of ``index`` with the largest magnitudes, if most are kept; the others are expected below ``bound``.
+
+    Only those below it are compared. The last entries fill the gaps, so that positions stay nearly ascending, for the cache.
+    """
+    surplus = len(index) - k
+    doubtful = (magnitudes <= bound).nonzero().view(-1)
+    if len(doubtful) < surplus:
+        return index.index_select(0, magnitudes.topk(k, sorted=False).indices)
+    dropped = doubtful[magnitudes[doubtful].topk(surplus, largest=False, sorted=False).indices]
+    stays = torch.ones(surplus, dtype=torch.bool).index_fill_(0, dropped[dropped >= k] - k, False)
+    index[dropped[dropped < k]] = index[k:][stays]
+    return index[:k]
 
 
 def at_least(flat: Tensor, threshold: float, rare: bool = False) -> Tensor:

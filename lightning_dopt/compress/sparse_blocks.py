@@ -74,6 +74,13 @@ class BlockTopK(FlatCompressor):
             index.append(places.view(-1))
         return torch.cat([as_bytes(torch.cat(values)), pack_positions(torch.cat(index), position_bits(self.block))])
 
+    def entries(self, payload: Tensor, blocks: int) -> tuple[Tensor, Tensor]:
+        """Return the positions within their block and the values of a message of whole blocks, one row for each block."""
+        kept = blocks * self.kept_of(self.block)
+        index = unpack_positions(payload[4 * kept :], kept, position_bits(self.block))
+        check_below(self, index, self.block)
+        return index.view(blocks, -1), section(payload, 0, kept, torch.float32).view(blocks, -1)
+
     def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
         """Add the values at their positions, which are distinct."""
         kept = self.kept(flat.shape)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Iterator, Sequence
+from functools import lru_cache, partial
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_dopt._checks import check_float, check_int
-from lightning_dopt.compress._wire import TILE, check_length
-from lightning_dopt.compress.base import Compressor, Shape, numel
+from lightning_dopt.compress._wire import DEVICE_TILE, TILE, check_length
+from lightning_dopt.compress.base import Compressor, Rule, Shape, combined, numel
 from lightning_dopt.compress.sparse_blocks import BlockTopK
+
+_LARGE = 1 << 15
+"""Fewest elements for which the inverse transform of single coefficients saves more than its calls cost."""
 
 
 class DCTTopK(Compressor):
@@ -98,7 +101,65 @@ class DCTTopK(Compressor):
             ValueError: the length of the message does not fit the shape of ``out``, or the message is damaged.
         """
         dtype = torch.promote_types(out.dtype, torch.float32)
-        self.add_coefficients(self.coefficients(payload, out.shape, dtype, weight=weight), out)
+        if self._few(out, 1):
+            index, values = self._entries(payload, out.shape)
+            self._add_entries(index, values.to(dtype) * weight, out)
+        else:
+            self.add_coefficients(self.coefficients(payload, out.shape, dtype, weight=weight), out)
+
+    def add_combined(
+        self, rule: Rule, messages: Sequence[tuple[float, Tensor]], out: Tensor, scale: float, seed: int
+    ) -> None:
+        """See :meth:`Compressor.add_combined`. Of large tensors the rule gets only coefficients that some rank has sent."""
+        if not self._few(out, len(messages)):
+            super().add_combined(rule, messages, out, scale, seed)
+            return
+        entries = [self._entries(payload, out.shape) for _, payload in messages]
+        index = torch.cat([positions for positions, _ in entries], 1)
+        chunks, kept = entries[0][0].shape
+        _, _, h, w = self.grid(out.shape)
+        columns = torch.arange(index.shape[1], dtype=torch.int16, device=out.device).expand_as(index)
+        column_of = columns.new_empty(chunks, h * w)
+        for k, (positions, _) in enumerate(entries):  # a coefficient that several send gets the column of the last
+            column_of.scatter_(1, positions, columns[:, k * kept : (k + 1) * kept])
+        like = out.new_zeros(index.shape, dtype=torch.promote_types(out.dtype, torch.float32))
+
+        def vector(positions: Tensor, values: Tensor) -> Tensor:
+            return like.scatter(1, column_of.gather(1, positions).long(), values.to(like.dtype)).view(-1)
+
+        vectors = [partial(vector, *entry) for entry in entries]
+        result = combined(rule, [weight for weight, _ in messages], vectors, scale, like.view(-1))
+        self._add_entries(index, result.view_as(index), out)
+
+    def _few(self, out: Tensor, messages: int) -> bool:
+        """Whether to add the coefficients one by one: each costs ``h w`` products, the whole transform ``h w (h + w)``."""
+        _, _, h, w = self.grid(out.shape)
+        large = out.numel() >= _LARGE and out.is_contiguous()
+        return large and 2 * messages * self._selection(out.shape)[0].kept_of(h * w) <= h + w
+
+    def _entries(self, payload: Tensor, shape: Shape) -> tuple[Tensor, Tensor]:
+        """Positions and values of the coefficients in a message, one row for each chunk."""
+        check_length(self, payload, shape)
+        selection, count = self._selection(shape)
+        return selection.entries(payload, count // selection.block)
+
+    def _add_entries(self, index: Tensor, values: Tensor, out: Tensor) -> None:
+        """Add the inverse transform of few coefficients of each chunk: a sum of products of a column and a row of cosines."""
+        rows, columns, h, w = self.grid(out.shape)
+        left, right = _cosines(h, values.dtype, out.device)[1], _cosines(w, values.dtype, out.device)[1]
+        dense, count = out.detach().view(self._matrices(out.shape)), index.shape[1]
+        down = index.div(w, rounding_mode="trunc")
+        down, across, values = (t.view(-1, rows, columns * count) for t in (down, index - down * w, values))
+        for these, strip in self._tiles(out.shape, out.device):
+            weighted = left.index_select(0, down[these, strip].reshape(-1)).mul_(values[these, strip].reshape(-1, 1))
+            chosen = right.index_select(0, across[these, strip].reshape(-1))
+            part = torch.bmm(weighted.view(-1, count, h).transpose(1, 2), chosen.view(-1, count, w))
+            lines = dense[these, strip.start * h : strip.stop * h]
+            part = part.view(len(lines), -1, columns, h, w).transpose(2, 3)
+            if part.numel() == lines.numel():
+                lines.view(part.shape).add_(part)
+            else:
+                lines.add_(part.reshape(len(lines), -1, columns * w)[:, : lines.shape[1], : lines.shape[2]])
 
     def coefficients(
         self, payload: Tensor, shape: Shape, dtype: torch.dtype, seed: int = 0, weight: float = 1.0
@@ -132,7 +193,7 @@ class DCTTopK(Compressor):
         """Which matrices, and which rows of their chunks, to transform at a time; on a CPU few enough to stay in cache."""
         rows, columns, h, w = self.grid(shape)
         count = self._matrices(shape)[0]
-        room = max(1, TILE // (columns * h * w)) if device.type == "cpu" else count * rows
+        room = max(1, (TILE if device.type == "cpu" else DEVICE_TILE) // (columns * h * w))
         many, step = max(1, room // rows), min(rows, room)
         for first in range(0, count, many):
             for row in range(0, rows, step):

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._random import key
+from lightning_dopt.combine.base import WeightedSum
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.compress.memory import Memory, as_compressor
@@ -296,8 +297,7 @@ class Channel:
         if moved is not None and unscaled and not wire.need_own:
             self.encoder.decode_add(payload, seed, *moved)
             return value.new_empty(0)
-        own = self._room_for_own(message, value, wire).zero_()
-        self.encoder.decode_add(payload, seed, own, 1.0)
+        own = self.encoder.decode_sum([(1.0, payload)], seed, self._room_for_own(message, value, wire))
         if wire.need_own:
             wire.own = own
         return self._note_sent(own, wire)
@@ -413,9 +413,11 @@ class Channel:
             return _weighted(got, weights, self.buffers.take(wire.buffers))
         out = self._room(message, wire)
         senders = [j for j in sorted(got) if j in weights]
+        payloads, relative = [(weights[j], got[j]) for j in senders], self.memory is not None and self.memory.relative
         if self.sync.combine.by_coefficient:
-            payloads = [(weights[j], got[j]) for j in senders]
-            self.encoder.packing.combine(self.sync.combine, payloads, out.zero_(), seed)
+            self.encoder.packing.combine(self.sync.combine, payloads, out, seed)
+        elif type(self.sync.combine).__call__ is WeightedSum.__call__ and not relative:
+            self.encoder.decode_sum(payloads, seed, out)
         else:
             self.sync.combine(
                 [(weights[j], partial(self._decode, got[j], seed, message)) for j in senders], out.zero_()

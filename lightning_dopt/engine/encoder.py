@@ -74,6 +74,15 @@ class Encoder:
         else:
             self.packing.decode_add(payload, out, weight, seed)
 
+    def decode_sum(self, messages: Sequence[tuple[float, Tensor]], seed: int, out: Tensor) -> Tensor:
+        """Overwrite the flat tensor ``out`` with the weighted sum of the decoded messages, and return it."""
+        if not self.exact:
+            return self.packing.decode_sum(messages, out, seed)
+        out.zero_()
+        for weight, payload in messages:
+            self.decode_add(payload, seed, out, weight)
+        return out
+
     def measure(self, values: Sequence[Tensor], round_: int, seed: int) -> Pending | Tensor | None:
         """If a budget chooses again after this round, begin to sum the errors of its options over all ranks."""
         if self.allocation is None or not self.allocation.budget.due(round_):

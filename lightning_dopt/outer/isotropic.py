@@ -11,6 +11,9 @@ from torch.optim import Optimizer
 from lightning_dopt._checks import check_float
 from lightning_dopt.outer.optimizers import Outer
 
+_LARGE = 64
+"""Shorter side from which eigenvectors take less time than singular vectors."""
+
 
 class Isotropic(Outer):
     """SGD on the anchor, with the singular values of each matrix of the mean change replaced by their mean.
@@ -21,7 +24,7 @@ class Isotropic(Outer):
     Singular values of zero, up to rounding, stay zero and do not count in the mean, because their singular vectors are arbitrary.
     This is our choice; for matrices of full rank it makes no difference.
 
-    Each rank computes one singular value decomposition per matrix and round. Anchors stay equal to the last bit only if all ranks
+    Each rank computes one decomposition per matrix and round. Anchors stay equal to the last bit only if all ranks
     have the same kind of device and the same version of torch.
 
     Args:
@@ -58,8 +61,26 @@ class _IsotropicSGD(torch.optim.SGD):
 
 def with_equal_singular_values(matrix: Tensor) -> Tensor:
     """Replace all nonzero singular values of a matrix by their mean."""
+    if matrix.dtype == torch.float32 and min(matrix.shape) >= _LARGE:
+        return _by_eigenvectors(matrix.T).T if matrix.shape[0] < matrix.shape[1] else _by_eigenvectors(matrix)
     u, s, vh = torch.linalg.svd(matrix, full_matrices=False)
     smallest = s[0] * max(matrix.shape) * torch.finfo(s.dtype).eps
     nonzero = s > smallest
     mean = s.sum() / nonzero.sum().clamp(min=1)
     return (u * (mean * nonzero)) @ vh
+
+
+def _by_eigenvectors(tall: Tensor) -> Tensor:
+    """The same as ``M V diag(mean / s) V^T``, from ``M^T M = V diag(s^2) V^T``.
+
+    In float64 the squares resolve smaller singular values than a decomposition of ``M`` in float32 does.
+    """
+    gram = tall.new_zeros(tall.shape[1], tall.shape[1], dtype=torch.float64)
+    for rows in tall.split(max(1, 2**20 // tall.shape[1])):
+        wide = rows.double()
+        gram.addmm_(wide.T, wide)
+    squares, v = torch.linalg.eigh(gram)
+    s = squares.clamp(min=0.0).sqrt()
+    nonzero = s > s[-1] * len(tall) * torch.finfo(tall.dtype).eps
+    factors = torch.where(nonzero, s.sum() / nonzero.sum().clamp(min=1) / s, 0.0)
+    return tall @ ((v * factors) @ v.T).to(tall.dtype)

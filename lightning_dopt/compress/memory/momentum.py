@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._checks import check_flag, check_float
+from lightning_dopt.compress._wire import DEVICE_TILE, TILE
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.compose import Compose
 from lightning_dopt.compress.dense import Identity
@@ -72,10 +73,13 @@ class DGC(Memory):
     def sent_packed(self, own: Tensor, state: dict[str, Tensor], packing: Packing) -> None:
         """:meth:`sent`, but uncompressed tensors keep their momentum."""
         state["velocity"].sub_(own)
+        step = TILE if own.is_cpu else DEVICE_TILE
         for piece in packing.pieces:
             if self.masking and not isinstance(piece.codec, Identity):
                 for first, last in piece.stretches:
-                    state["momentum"][first:last].masked_fill_(own[first:last] != 0, 0.0)
+                    for start in range(first, last, step):  # a product takes a fifth of the time of masked_fill_
+                        part = own[start : min(start + step, last)]
+                        state["momentum"][start : start + len(part)].mul_(part.clone().eq_(0))
 
     @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:

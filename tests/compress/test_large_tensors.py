@@ -1,0 +1,65 @@
+"""The ways that only large tensors take give what the plain ways give."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from lightning_dopt.combine import MeanOfSenders
+from lightning_dopt.compress import DCTTopK, TopK, transform
+from lightning_dopt.compress._codes import pack_positions, unpack_positions
+from lightning_dopt.compress.sparse import _without_smallest, largest
+from lightning_dopt.outer import isotropic
+
+
+@pytest.mark.parametrize("ratio", [0.0625, 0.25, 0.4])
+@pytest.mark.parametrize("kind", ["normal", "ties", "mostly zeros", "nan"])
+def test_many_of_the_largest(kind, ratio):
+    x = torch.randn(100_000)
+    x = {"ties": x.round(), "mostly zeros": x * (torch.rand_like(x) < 0.1)}.get(kind, x)
+    x[::1001] = torch.nan if kind == "nan" else 0.0
+    k = TopK(ratio).kept(x.shape)
+    index = largest(x, k)
+    assert len(index.unique()) == k
+    torch.testing.assert_close(x[index].abs().sort().values, x.abs().sort().values[-k:], rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("bound", [-1.0, 3.5, 99.0])
+def test_any_bound_drops_the_smallest(bound):
+    magnitudes = torch.tensor([5.0, 0, 7, 3, 6, 1, 8])
+    assert sorted(_without_smallest(torch.arange(7), magnitudes, 4, bound).tolist()) == [0, 2, 4, 6]
+
+
+@pytest.mark.parametrize("bits", [12, 16, 24, 32])
+def test_positions_are_little_endian(bits):
+    index = torch.tensor([0, 1, 2**bits - 1, 0x01020304 % 2**bits])
+    packed = pack_positions(index, bits)
+    assert torch.equal(unpack_positions(packed, 4, bits), index)
+    assert bits == 12 or bytes(packed.tolist()) == b"".join(i.to_bytes(bits // 8, "little") for i in index.tolist())
+
+
+@pytest.mark.parametrize(("shape", "stacked"), [((256, 192), False), ((301, 131), False), ((3, 128, 128), True)])
+def test_the_inverse_of_single_coefficients_is_the_whole_transform(shape, stacked, monkeypatch):
+    codec = DCTTopK(16 / 4096).stacked() if stacked else DCTTopK(16 / 4096)
+    common = torch.randn(shape)
+    messages = [(0.5, codec.encode(common + 0.5 * torch.randn(shape))) for _ in range(2)]  # some coefficients in both
+
+    def results():
+        one, mean = torch.ones(shape), torch.ones(shape)
+        codec.decode_add(messages[0][1], one, -2.0)
+        codec.add_combined(MeanOfSenders(), messages, mean, 1.0, 0)
+        return one, mean
+
+    assert codec._few(common, 2)
+    single = results()
+    monkeypatch.setattr(transform, "_LARGE", 10**9)
+    torch.testing.assert_close(single, results(), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize(("shape", "rank"), [((200, 64), 64), ((64, 200), 64), ((96, 96), 5), ((96, 96), 0)])
+@pytest.mark.parametrize("scale", [1e-25, 1.0, 1e25])
+def test_equal_singular_values_by_eigenvectors(shape, rank, scale):
+    u, v = (torch.linalg.qr(torch.randn(side, rank, dtype=torch.float64)).Q for side in shape)
+    values = torch.logspace(0, -2, rank, dtype=torch.float64)
+    found = isotropic.with_equal_singular_values(((u * values) @ v.T * scale).float()).double() / scale
+    torch.testing.assert_close(found, u @ v.T * values.sum() / max(1, rank), rtol=0, atol=2e-6)
