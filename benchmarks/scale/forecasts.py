@@ -17,6 +17,7 @@ from benchmarks.scale.forks import Result, on_ranks
 from lightning_dopt import plans
 from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.forecast import forecast
+from lightning_dopt.optim import FrozenScaling
 
 RANKS, STEPS = 4, 6
 SHAPES = {f"layers.{k}.{name}": shape for k in range(16) for name, shape in (("weight", (512, 512)), ("bias", (512,)))}
@@ -50,6 +51,8 @@ def _peak(plan: dopt.Plan, world: dopt.ProcessGroupWorld) -> float:
         tensors = [tensor.requires_grad_() for tensor in weights.values()]
         states = {sync.what.key for sync in plan if sync.what.slot == "optimizer"}
         optimizer: Any = torch.optim.SGD(tensors, lr=1e-3, momentum=0.5 if "momentum_buffer" in states else 0.0)
+        if "statistic" in states:
+            optimizer = FrozenScaling(tensors)
         if "exp_avg" in states or any(correction.directs for correction in plan.corrections):
             optimizer = torch.optim.AdamW(tensors, lr=1e-3, fused=True)
         state = partial(state_tensor, optimizer, weights)
