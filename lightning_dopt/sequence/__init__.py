@@ -1,0 +1,5 @@
+"""One sequence on several ranks: each computes the blocks of a transformer for its own segment."""
+
+from lightning_dopt.sequence.split import SequenceSplit
+
+__all__ = ["SequenceSplit"]

@@ -1,0 +1,259 @@
+"""SequenceSplit: the blocks of an unchanged transformer compute one segment of the sequence on each rank."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from lightning_dopt._patch import kept_buffers, patched
+from lightning_dopt._random import forked_random, key
+from lightning_dopt.comm.world import World
+from lightning_dopt.compress.base import Compressor
+from lightning_dopt.sequence.blocks import Call, find_blocks, hidden_of, with_hidden
+from lightning_dopt.sequence.segments import Gather, Route, Segments
+
+LABEL = "sequence"
+SHORTEST = 2
+"""Tokens of a segment below which a sequence stays whole: attention treats a single token as one step of generation."""
+_PROBE = 4
+"""Tokens for each rank in the comparison of a split block with the whole one."""
+
+
+class SequenceSplit:
+    """Splits the sequence over ranks within the blocks of a transformer.
+
+    All ranks run the model on the same input. Each keeps its segment of the hidden state before the first block, gathers keys and
+    values in every call of ``scaled_dot_product_attention``, and gathers the hidden state after the last block. So everything
+    outside the blocks sees the whole sequence, and the mean of the ranks' gradients is the gradient of one process.
+
+    .. code-block:: python
+
+        split = SequenceSplit(model, world)
+        with split.active():
+            model(tokens, labels=tokens).loss.backward()
+
+    At its first call each block is compared with its split form on a short input, and refused if they differ.
+
+    Args:
+        model: The model, with equal weights on all ranks.
+        world: The ranks that share a sequence.
+        codec: Compresses keys, values and their gradients; ``None`` sends them unchanged.
+        blocks: Name of the list of blocks, with ``*`` as a wildcard; ``None`` takes the one with the most parameters.
+
+    Raises:
+        ValueError: the model has no list of blocks, or a loss that needs the whole sequence within them.
+
+    Source: Wang et al., "Ultra-Long Sequence Distributed Transformer", arXiv 2311.02382. Embeddings and the head are not split.
+    """
+
+    def __init__(
+        self, model: nn.Module, world: World, codec: Compressor | None = None, blocks: str | None = None
+    ) -> None:
+        self.world, self.codec = world, codec
+        self.blocks = find_blocks(model, blocks)
+        self._names = list(self.blocks)
+        self._index = {id(block): k for k, block in enumerate(self.blocks.values())}
+        if any(getattr(getattr(part, "config", None), "output_router_logits", False) for part in model.modules()):
+            raise ValueError(
+                "SequenceParallelStrategy: the balancing loss of the experts would see one segment; set "
+                "output_router_logits=False, or use ShardedStrategy(split='experts')"
+            )
+        self._checked: set[int] = set()
+        self._segments: Segments | None = None  # of the last pass through the blocks; None if it was not split
+        self._lengths: set[int] = set()  # of all passes that the next backward pass may repeat
+        self._block: int | None = None  # the one that is running
+        self._expected = 0  # the one that must run next
+        self._backward = self._probing = False
+        self._scope = ExitStack()
+        self._mask: Tensor | None = None
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Within the block, calls of the model are split. Collective: all ranks make the same calls.
+
+        The backward pass must run within such a block, too, because activation checkpointing repeats parts of the forward pass.
+        """
+        with ExitStack() as stack:
+            for block in self.blocks.values():
+                stack.enter_context(block.register_forward_pre_hook(self._enter, with_kwargs=True))
+                stack.enter_context(block.register_forward_hook(self._leave, always_call=True, prepend=True))
+            attend = functools.partial(self._attend, functional.scaled_dot_product_attention)
+            stack.enter_context(patched(functional, scaled_dot_product_attention=attend))
+            self._expected = 0
+            yield
+            if self._expected:
+                self._refuse(self._expected, "was skipped, as by LayerDrop; run all blocks")
+
+    @contextmanager
+    def backward(self) -> Iterator[None]:
+        """Within the block, which lies within :meth:`active`, blocks run only to be recomputed."""
+        self._backward = True
+        try:
+            yield
+        finally:
+            self._backward, self._lengths = False, set()
+
+    def _refuse(self, index: int, reason: str) -> NoReturn:
+        raise ValueError(f"SequenceParallelStrategy: block {self._names[index]!r} {reason}")
+
+    # ------------------------------------------------------------------ around a block
+
+    def _enter(self, block: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        index = self._index.get(id(block))  # copies of the model have the hooks, too
+        if index is None:
+            return None
+        call = Call(block, args, kwargs)
+        if not isinstance(call.hidden, Tensor) or call.hidden.dim() != 3:
+            self._refuse(index, "must take a tensor of batch, sequence and width first; name the blocks with blocks=")
+        if self._backward:
+            self._check_repeat(index)
+        else:
+            self._follow(index, call.hidden.shape[call.axis])
+        segments = self._segments
+        if segments is None:
+            return None
+        if index not in self._checked:
+            self._compare(index, call, segments.length)
+        if index == 0:
+            call = call.with_hidden(segments.cut(call.hidden, call.axis).contiguous())
+        # Segments drop other elements, and ranks draw alike after the block, however many numbers it has taken.
+        seed = key(int(torch.randint(2**62, ())), self.world.rank) if block.training else None
+        self._scope.enter_context(forked_random(call.hidden.device, seed))
+        self._block, self._axis = index, call.axis
+        call = call.cut(segments.length, segments.cut)
+        return call.args, call.kwargs
+
+    def _follow(self, index: int, length: int) -> None:
+        """Note the next block of a forward pass, and the length of its hidden state."""
+        if index != self._expected:
+            self._refuse(self._expected, "was skipped, as by LayerDrop; run all blocks in their order")
+        self._expected = (index + 1) % len(self.blocks)
+        world = self.world
+        if index == 0:
+            long = length >= SHORTEST * world.size
+            self._segments = Segments(length, world.size, world.rank) if long and world.size > 1 else None
+            self._lengths.add(length)
+        elif self._segments is not None and length != self._segments.size(world.rank):
+            self._refuse(index, "gets a sequence of another length than the block before it; use another strategy")
+
+    def _check_repeat(self, index: int) -> None:
+        if len(self._lengths) > 1:
+            self._refuse(
+                index,
+                f"is recomputed after calls with {sorted(self._lengths)} tokens; pad them to one length, or turn activation "
+                "checkpointing off",
+            )
+
+    def _leave(self, block: nn.Module, args: Any, output: Any) -> Any:
+        index, self._block = self._block, None
+        self._scope.close()
+        if index != len(self.blocks) - 1 or output is None:  # no output: the block has raised
+            return None
+        assert self._segments is not None
+        route = Route(self.world, self._segments, self._axis, f"{LABEL}/hidden")
+        return with_hidden(output, Gather.apply(hidden_of(output), route, True))
+
+    # ------------------------------------------------------------------ attention
+
+    def _attend(
+        self,
+        usual: Any,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        attn_mask: Tensor | None = None,
+        dropout_p: float = 0.0,
+        is_causal: bool = False,
+        **options: Any,
+    ) -> Tensor:
+        """In place of ``scaled_dot_product_attention``: this rank's queries attend to the keys of all ranks."""
+        segments = self._segments
+        own = segments.size(segments.rank) if segments is not None else None
+        recomputed = self._backward and query.shape[-2] == own  # of a checkpoint within a block
+        if segments is None or (self._block is None and not recomputed):
+            return usual(query, key, value, attn_mask, dropout_p, is_causal, **options)
+        if self._backward:
+            self._check_repeat(self._block or 0)
+        if (query.shape[-2], key.shape[-2]) != (own, own):
+            self._refuse(self._block or 0, "attends to another sequence, a window or a cache; use another strategy")
+        both = self._context(torch.cat([key, value], -1), segments, is_causal)
+        key, value = both.split([key.shape[-1], value.shape[-1]], -1)
+        if attn_mask is not None and attn_mask.shape[-2] == segments.length:
+            attn_mask = segments.cut(attn_mask, -2)
+        if is_causal and segments.rank:
+            attn_mask, is_causal = self._causal_mask(query, key.shape[-2]), False
+        return usual(query, key, value, attn_mask, dropout_p, is_causal, **options)
+
+    def _route(self, segments: Segments, causal: bool) -> Route:
+        codec = None if self._probing else self.codec
+        return Route(self.world, segments, -2, f"{LABEL}/keys", codec, key(self.world.step), causal)
+
+    def _context(self, own: Tensor, segments: Segments, causal: bool) -> Tensor:
+        """Return the keys and values that this rank's queries need, given its own."""
+        return Gather.apply(own, self._route(segments, causal), False)
+
+    def _causal_mask(self, query: Tensor, keys: int) -> Tensor:
+        """The mask of queries at the end of their keys. All blocks share it, because each saves it for the backward pass."""
+        rows, mask = query.shape[-2], self._mask
+        if mask is None or (mask.shape, mask.dtype, mask.device) != ((rows, keys), query.dtype, query.device):
+            mask = self._mask = query.new_full((rows, keys), -torch.inf).triu(keys - rows + 1)
+        return mask
+
+    # ------------------------------------------------------------------ the comparison
+
+    def _compare(self, index: int, call: Call, length: int) -> None:
+        """Run a block whole and split on a short random input. Collective.
+
+        Raises:
+            ValueError: on all ranks, if the outputs differ on one.
+        """
+        self._checked.add(index)
+        short = Segments(min(length, _PROBE * self.world.size + 1), self.world.size, self.world.rank)
+        shape = list(call.hidden.shape)
+        shape[call.axis] = short.length
+        hidden = torch.randn(shape, generator=torch.Generator().manual_seed(index)).to(call.hidden)
+        call = call.without_caches().cut(length, lambda x, axis: x.narrow(axis, 0, short.length), masks=True)
+        call = call.with_hidden(hidden)
+        modes = [(part, part.training) for part in call.block.modules()]
+        with ExitStack() as stack:
+            stack.enter_context(torch.enable_grad())  # otherwise torch's own layers take a path without attention calls
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_same, _same))  # hidden from checkpointing
+            stack.enter_context(forked_random(hidden.device))
+            stack.enter_context(kept_buffers(call.block))
+            for part, training in modes:
+                stack.callback(setattr, part, "training", training)
+            call.block.eval()
+            whole = call.run().detach()
+            stack.enter_context(patched(self, _segments=short, _block=index, _probing=True))
+            try:
+                split = call.with_hidden(short.cut(hidden, call.axis).contiguous()).cut(short.length, short.cut).run()
+            except (RuntimeError, AssertionError) as error:
+                if type(error) not in (RuntimeError, AssertionError):
+                    raise
+                self._refuse(index, f"{_ADVICE} ({str(error).splitlines()[0]})")
+        # Against the change that the block makes, which may be small next to its input; rounding is relative to the whole.
+        reduced = torch.is_autocast_enabled(hidden.device.type)
+        rounding = 16 * torch.finfo(torch.bfloat16 if reduced else whole.dtype).eps
+        change = whole - hidden if whole.shape == hidden.shape else whole
+        allowed = (1e-4 + reduced * rounding) * change.abs().max() + 16 * torch.finfo(
+            whole.dtype
+        ).eps * whole.abs().max()
+        wrong = ~((split.detach() - short.cut(whole, call.axis)).abs().max() <= allowed)
+        if bool(self.world.all_reduce_max(wrong.view(1).to(torch.uint8), LABEL).wait()):
+            self._refuse(index, _ADVICE)
+
+
+_ADVICE = (
+    "gives another result on segments: it must mix tokens only through scaled_dot_product_attention; with transformers pass "
+    "attn_implementation='sdpa'"
+)
+
+
+def _same(tensor: Tensor) -> Tensor:
+    return tensor

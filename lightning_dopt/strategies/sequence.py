@@ -1,0 +1,173 @@
+"""SequenceParallelStrategy: groups of ranks share each sequence."""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_dopt import plans
+from lightning_dopt._checks import check_int
+from lightning_dopt._part import as_part
+from lightning_dopt.comm import ProcessGroupWorld, plain
+from lightning_dopt.compress.base import Compressor
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.sequence import SequenceSplit
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.inputs import checksum, random_checksum
+from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.resume.rng import portable_state, rng_state, set_portable_state
+from lightning_dopt.topology import Sites
+
+_ALONE = ("plan", "pace", "on_lost_peer", "patience", "leave_out")
+"""Options of replicas that let one rank go on without another."""
+
+
+class SequenceParallelStrategy(ReplicaStrategy):
+    """Splits long sequences over groups of ranks, within the blocks of an unchanged transformer.
+
+    .. code-block:: python
+
+        strategy = SequenceParallelStrategy(size=2, codec=Int8(block=64), between="diloco")
+        Trainer(devices=2, num_nodes=2, strategy=strategy).fit(module, data)
+
+    The ranks of a group read the same batches and hold the whole model. In ``training_step`` each computes the blocks for its
+    segment of the sequence; without a codec the gradients are those of one process. Embeddings, the head and all other steps and
+    hooks see whole sequences. Attention must call ``torch.nn.functional.scaled_dot_product_attention``; a block that the split
+    would change is refused in the first step. See :class:`~lightning_dopt.sequence.SequenceSplit` for the source.
+
+    Args:
+        size: Consecutive ranks that share a sequence; it divides the number of ranks.
+        codec: Compresses keys, values and their gradients, such as ``Int8(block=64)``; ``None`` sends them unchanged.
+        between: What groups exchange: the name of a method that has the option ``within``, such as ``"diloco"``, or its plan
+            with ``within=size``. ``None`` averages the gradients of all ranks in every step.
+        blocks: Name of the list of blocks, with ``*`` as a wildcard; ``None`` takes the one with the most parameters.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan`` and those for slow or lost ranks.
+
+    Raises:
+        ValueError: an argument that cannot work, when the strategy or the Trainer is made; a model that cannot be split, in the
+            first step.
+    """
+
+    def __init__(
+        self,
+        size: int = 2,
+        codec: Compressor | None = None,
+        between: Plan | str | None = None,
+        *,
+        blocks: str | None = None,
+        **options: Any,
+    ) -> None:
+        name = type(self).__name__
+        self.size = check_int(name, "size", size, 2)
+        self.codec = None if codec is None else as_part(name, "codec", codec, Compressor)
+        self.blocks = blocks
+        usual = inspect.signature(ReplicaStrategy.__init__).parameters
+        for option in _ALONE:
+            if options.pop(option, usual[option].default) != usual[option].default:
+                raise ValueError(f"{name}({option}=...): ranks of a group need each other in every step; use between=")
+        super().__init__(plan=_plan(name, between, size), **options)
+        self._split: SequenceSplit | None = None
+        self._splitting = False
+
+    def set_world_ranks(self) -> None:
+        """Refuse a number of ranks that groups do not divide. Called when the Trainer is made."""
+        ranks = self.num_nodes * self.num_processes
+        if ranks % self.size:
+            raise ValueError(f"{type(self).__name__}(size={self.size}): must divide the number of ranks, {ranks}")
+        super().set_world_ranks()
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        """The ranks of a group read the same batches."""
+        return {"num_replicas": self.num_nodes * self.num_processes // self.size, "rank": self.global_rank // self.size}
+
+    def _options(self) -> str:
+        return f"{super()._options()}, size={self.size}, codec={self.codec!r}, blocks={self.blocks!r}"
+
+    def _connect(self) -> None:
+        module = self.lightning_module
+        assert module is not None
+        assert self.world is not None
+        if _private.is_compiled(module):
+            raise ValueError(f"{type(self).__name__}: cannot split a compiled module; leave torch.compile out")
+        group = self.world.part([range(k, k + self.size) for k in range(0, self.world_size, self.size)], fast=True)
+        self._split = SequenceSplit(module, group, self.codec, self.blocks)
+        super()._connect()
+
+    def on_train_start(self) -> None:
+        """Give the ranks of a group one random state, from which their loaders draw."""
+        super().on_train_start()
+        self._same_inputs(())
+
+    def _same_inputs(self, batch: Any) -> None:
+        """Compare the batches of a group, and give its ranks the random state of the first if theirs differ. Collective.
+
+        Raises:
+            ValueError: the batches differ.
+        """
+        assert self._split is not None
+        group, device = self._split.world, self.root_device
+        assert isinstance(group, ProcessGroupWorld)
+        own = torch.tensor([checksum(batch), random_checksum(rng_state(), device)], dtype=torch.int64)
+        largest = group.all_reduce_max(torch.cat([own, ~own]).to(device), "sequence").wait().cpu()
+        other_batch, other_random = (largest[:2] != ~largest[2:]).tolist()
+        first = self.global_rank - group.rank
+        if other_batch:
+            raise ValueError(
+                f"{type(self).__name__}: ranks {first} to {first + self.size - 1} share sequences, but have different batches; "
+                "let Lightning add the sampler, or give yours strategy.distributed_sampler_kwargs"
+            )
+        if other_random:
+            with self._answers("start of random numbers"):
+                set_portable_state(plain.broadcast(portable_state(device), first, group.group), device)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step with split blocks."""
+        if not self._begun:
+            self._begin_training()
+        assert self._split is not None
+        self._same_inputs((args, kwargs))
+        self._splitting = True
+        try:
+            with self._split.active():
+                return super().training_step(*args, **kwargs)
+        finally:
+            self._splitting = False
+
+    def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
+        """Run the backward pass, in which activation checkpointing repeats split blocks."""
+        assert self._split is not None
+        with nullcontext() if self._splitting else self._split.active(), self._split.backward():
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+
+    def teardown(self) -> None:
+        """Release what belongs to this fit."""
+        self._split = None
+        super().teardown()
+
+
+def _plan(owner: str, between: Plan | str | None, size: int) -> Plan:
+    """Return the plan of all ranks: a mean of gradients within each group, and what groups exchange.
+
+    Raises:
+        ValueError: ``between`` has no such mean.
+    """
+    if between is None:
+        return Plan([Sync(what="gradients")])
+    methods = {n: make for n, make in plans.published().items() if "within" in inspect.signature(make).parameters}
+    if isinstance(between, str) and between in methods:
+        return methods[between](within=size)
+    if isinstance(between, Plan) and any(_is_mean_within(sync, size) for sync in between):
+        return between
+    raise ValueError(
+        f"{owner}(between={between!r}): must be one of {', '.join(map(repr, methods))}, or the plan of one with within={size}"
+    )
+
+
+def _is_mean_within(sync: Sync, size: int) -> bool:
+    return sync == Sync(what="gradients", topology=Sites(size))

@@ -1,0 +1,107 @@
+"""The sequence split has the gradients of one process, sends what it must, and refuses blocks that it would change."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from lightning_dopt import Int8
+from lightning_dopt.sequence import SequenceSplit
+from tests.sequence.models import LENGTH, MODELS, byte_gpt, llama
+from tests.support.full import combinations
+
+pytest.importorskip("transformers.models.llama.modeling_llama")  # before ranks are forked
+pytest.importorskip("timm")
+
+
+def gradients(model):
+    found = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])
+    model.zero_grad()
+    return found
+
+
+def error(world, make, codec=None):
+    """Of the mean of the ranks' gradients, relative to the largest gradient of one process."""
+    torch.manual_seed(0)
+    model, loss = make()
+    model.double().train()
+    loss().backward()
+    whole = gradients(model)
+    split = SequenceSplit(model, world, codec)
+    with split.active():
+        value = loss()
+        with split.backward():
+            value.backward()
+    mean = gradients(model)
+    dist.all_reduce(mean)
+    return float((mean / world.size - whole).abs().max() / whole.abs().max())
+
+
+def error_of(world, name):
+    return error(world, MODELS[name]), world.ledger.bytes
+
+
+@pytest.mark.parametrize(("name", "n"), combinations(MODELS, (2, 3), together=1))
+def test_gradients_are_those_of_one_process(name, n, ranks):
+    bound = 1e-6 if "llama" in name or name == "mistral" else 1e-12  # their norms compute in float32
+    for found, sent in ranks(error_of, n, name):
+        assert found < bound
+        assert sent > 0
+
+
+def sent(world, codec):
+    found = error(world, byte_gpt, codec)
+    return found, {label: entry.bytes for label, entry in world.ledger.entries.items()}
+
+
+def test_causal_attention_sends_keys_forward_and_their_gradients_back(ranks):
+    (_, first), (_, second) = ranks(sent, 2, None)
+    token = 3 * 2 * 16 * 8  # keys and values of three samples, in float64
+    probe, segment = 5, (LENGTH + 1) // 2
+    assert first["sequence/keys"] == 2 * (probe + segment) * token
+    assert second["sequence/keys/gradients"] == 2 * segment * token
+    assert (second["sequence/keys"], first["sequence/keys/gradients"]) == (0, 0)
+
+
+def test_a_codec_sends_less_and_changes_gradients_little(ranks):
+    exact, (found, compressed) = ranks(sent, 2, None)[1][1], ranks(sent, 2, Int8(block=64))[1]
+    assert 0 < found < 0.01
+    assert compressed["sequence/keys/gradients"] < exact["sequence/keys/gradients"] / 7
+
+
+class Smooths(nn.Module):
+    """Mixes neighboring tokens a little, without attention."""
+
+    def forward(self, x):
+        return x + 0.01 * (x + x.roll(1, 1)).tanh()
+
+
+def smoothing():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Sequential(Smooths(), Smooths()))
+    return model, lambda: model(torch.ones(1, LENGTH, 2, dtype=torch.float64)).sum()
+
+
+def two_lengths():
+    model, _ = llama(checkpointing="plain")
+    return model, lambda: sum(model(torch.ones(1, n, dtype=torch.long)).logits.sum() for n in (8, 12))
+
+
+REFUSED = {
+    "gives another result": smoothing,
+    "attn_implementation='sdpa'": lambda: llama(attn_implementation="eager"),
+    "pad them to one length": two_lengths,
+    "no such list": lambda: (model := nn.Linear(1, 1), lambda: model.bias.sum()),
+}
+
+
+def refusal(world, words):
+    with pytest.raises(ValueError, match=words) as raised:
+        error(world, REFUSED[words])
+    return str(raised.value)
+
+
+@pytest.mark.parametrize("words", REFUSED)
+def test_a_model_that_the_split_would_change_is_refused_on_all_ranks(words, ranks):
+    assert not any("\n" in line for line in ranks(refusal, 2, words))
