@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 
-def find_blocks(model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
+def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
     """Return the blocks by name: the elements of the list of equal modules with the most parameters, among those that fit.
 
     Raises:
@@ -25,7 +25,7 @@ def find_blocks(model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
     }
     if not lists:
         raise ValueError(
-            f"SequenceParallelStrategy(blocks={pattern!r}): {type(model).__name__} has no such list of equal transformer "
+            f"{owner}(blocks={pattern!r}): {type(model).__name__} has no such list of equal transformer "
             "blocks; name it with blocks=, or use another strategy"
         )
     name = max(lists, key=lambda name: sum(p.numel() for p in lists[name].parameters()))

@@ -95,6 +95,10 @@ class Route:
         received = back._exchange(send, dict.fromkeys(self.destinations, own.shape[self.axis]), own)()
         return _sum(own, received.values())
 
+    def as_received(self, own: Tensor) -> Tensor:
+        """Return this rank's segment as the others decode it."""
+        return own if self.codec is None else self.codec.roundtrip(own.contiguous(), key(self.seed, self.world.rank))
+
     def _encode(self, x: Tensor) -> Tensor:
         x = x.detach().contiguous()
         if self.codec is None:

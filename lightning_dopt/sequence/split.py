@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, NoReturn
 
 import torch
@@ -36,7 +36,9 @@ class SequenceSplit:
 
         split = SequenceSplit(model, world)
         with split.active():
-            model(tokens, labels=tokens).loss.backward()
+            loss = model(tokens, labels=tokens).loss
+        with split.backward():
+            loss.backward()
 
     At its first call each block is compared with its split form on a short input, and refused if they differ.
 
@@ -52,16 +54,19 @@ class SequenceSplit:
     Source: Wang et al., "Ultra-Long Sequence Distributed Transformer", arXiv 2311.02382. Embeddings and the head are not split.
     """
 
+    owner = "SequenceParallelStrategy"
+    """What errors name."""
+
     def __init__(
         self, model: nn.Module, world: World, codec: Compressor | None = None, blocks: str | None = None
     ) -> None:
         self.world, self.codec = world, codec
-        self.blocks = find_blocks(model, blocks)
+        self.blocks = find_blocks(self.owner, model, blocks)
         self._names = list(self.blocks)
         self._index = {id(block): k for k, block in enumerate(self.blocks.values())}
         if any(getattr(getattr(part, "config", None), "output_router_logits", False) for part in model.modules()):
             raise ValueError(
-                "SequenceParallelStrategy: the balancing loss of the experts would see one segment; set "
+                f"{self.owner}: the balancing loss of the experts would see one segment; set "
                 "output_router_logits=False, or use ShardedStrategy(split='experts')"
             )
         self._checked: set[int] = set()
@@ -69,38 +74,40 @@ class SequenceSplit:
         self._lengths: set[int] = set()  # of all passes that the next backward pass may repeat
         self._block: int | None = None  # the one that is running
         self._expected = 0  # the one that must run next
-        self._backward = self._probing = False
+        self._axis = 1  # of the sequence in the hidden state
+        self._active = self._backward = self._probing = False
         self._scope = ExitStack()
         self._mask: Tensor | None = None
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Within the block, calls of the model are split. Collective: all ranks make the same calls.
+        """Within the block, calls of the model are split. Collective: all ranks make the same calls."""
+        self._expected, self._lengths = 0, set()
+        with self._hooked():
+            yield
+        if self._expected:
+            self._refuse(self._expected, _SKIPPED)
 
-        The backward pass must run within such a block, too, because activation checkpointing repeats parts of the forward pass.
-        """
+    @contextmanager
+    def backward(self) -> Iterator[None]:
+        """Within the block, activation checkpointing repeats split blocks. Use it within :meth:`active` or after it."""
+        with nullcontext() if self._active else self._hooked(), patched(self, _backward=True):
+            yield
+        self._lengths = set()
+
+    @contextmanager
+    def _hooked(self) -> Iterator[None]:
         with ExitStack() as stack:
             for block in self.blocks.values():
                 stack.enter_context(block.register_forward_pre_hook(self._enter, with_kwargs=True))
                 stack.enter_context(block.register_forward_hook(self._leave, always_call=True, prepend=True))
             attend = functools.partial(self._attend, functional.scaled_dot_product_attention)
             stack.enter_context(patched(functional, scaled_dot_product_attention=attend))
-            self._expected = 0
+            stack.enter_context(patched(self, _active=True))
             yield
-            if self._expected:
-                self._refuse(self._expected, "was skipped, as by LayerDrop; run all blocks")
-
-    @contextmanager
-    def backward(self) -> Iterator[None]:
-        """Within the block, which lies within :meth:`active`, blocks run only to be recomputed."""
-        self._backward = True
-        try:
-            yield
-        finally:
-            self._backward, self._lengths = False, set()
 
     def _refuse(self, index: int, reason: str) -> NoReturn:
-        raise ValueError(f"SequenceParallelStrategy: block {self._names[index]!r} {reason}")
+        raise ValueError(f"{self.owner}: block {self._names[index]!r} {reason}")
 
     # ------------------------------------------------------------------ around a block
 
@@ -132,7 +139,7 @@ class SequenceSplit:
     def _follow(self, index: int, length: int) -> None:
         """Note the next block of a forward pass, and the length of its hidden state."""
         if index != self._expected:
-            self._refuse(self._expected, "was skipped, as by LayerDrop; run all blocks in their order")
+            self._refuse(self._expected, _SKIPPED)
         self._expected = (index + 1) % len(self.blocks)
         world = self.world
         if index == 0:
@@ -249,6 +256,7 @@ class SequenceSplit:
             self._refuse(index, _ADVICE)
 
 
+_SKIPPED = "was skipped, as by LayerDrop; run all blocks in their order"
 _ADVICE = (
     "gives another result on segments: it must mix tokens only through scaled_dot_product_attention; with transformers pass "
     "attn_implementation='sdpa'"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -72,7 +71,6 @@ class SequenceParallelStrategy(ReplicaStrategy):
                 raise ValueError(f"{name}({option}=...): ranks of a group need each other in every step; use between=")
         super().__init__(plan=_plan(name, between, size), **options)
         self._split: SequenceSplit | None = None
-        self._splitting = False
 
     def set_world_ranks(self) -> None:
         """Refuse a number of ranks that groups do not divide. Called when the Trainer is made."""
@@ -132,17 +130,13 @@ class SequenceParallelStrategy(ReplicaStrategy):
             self._begin_training()
         assert self._split is not None
         self._same_inputs((args, kwargs))
-        self._splitting = True
-        try:
-            with self._split.active():
-                return super().training_step(*args, **kwargs)
-        finally:
-            self._splitting = False
+        with self._split.active():
+            return super().training_step(*args, **kwargs)
 
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
         """Run the backward pass, in which activation checkpointing repeats split blocks."""
         assert self._split is not None
-        with nullcontext() if self._splitting else self._split.active(), self._split.backward():
+        with self._split.backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
     def teardown(self) -> None:

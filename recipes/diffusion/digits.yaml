@@ -1,0 +1,21 @@
+# A diffusion transformer on scikit-learn's digits; `python -m lightning_dopt.recipes.diffusion` samples from one on several ranks.
+# Command:   dopt fit -c diffusion/digits
+# Needs:     pip install 'lightning_dopt[diffusion]'
+
+seed_everything: 0
+trainer:
+  accelerator: cpu
+  devices: 2
+  max_steps: 1200
+  check_val_every_n_epoch: 20
+  log_every_n_steps: 10
+  logger:
+    class_path: lightning.pytorch.loggers.CSVLogger
+    init_args: {save_dir: runs, name: diffusion}
+  strategy:
+    class_path: lightning_dopt.CompressedDDPStrategy
+model:
+  class_path: lightning_dopt.recipes.diffusion.DigitDiffusion
+data:
+  class_path: lightning_dopt.recipes.diffusion.Digits
+  init_args: {batch_size: 32}
