@@ -1,6 +1,18 @@
 """Decentralized and communication-efficient training for PyTorch Lightning."""
 
-from lightning_dopt import _earlier, bilevel, compress, optim, outer, pipeline, plans, sharded, topology, zeroth_order
+from lightning_dopt import (
+    _earlier,
+    bilevel,
+    compress,
+    inference,
+    optim,
+    outer,
+    pipeline,
+    plans,
+    sharded,
+    topology,
+    zeroth_order,
+)
 from lightning_dopt.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
 from lightning_dopt.combine import (
     Chebyshev,
@@ -96,6 +108,7 @@ from lightning_dopt.strategies import (
     PipelineStrategy,
     PlannedStrategy,
     ReplicaStrategy,
+    SequenceParallelStrategy,
     ShardedStrategy,
     SiteStrategy,
     SlowLinkStrategy,
@@ -202,6 +215,7 @@ __all__ = [  # noqa: RUF022
     "Ring",
     "RobustTracking",
     "SAM",
+    "SequenceParallelStrategy",
     "ShardedStrategy",
     "SiteStrategy",
     "Sign",
@@ -225,6 +239,7 @@ __all__ = [  # noqa: RUF022
     "optim",
     "outer",
     "pipeline",
+    "inference",
     "plans",
     "sharded",
     "topology",

@@ -14,11 +14,11 @@ _command _checks _docstrings _names _patch _part _identity _earlier _random _lat
 comm topology schedules what layouts slots pace compress optim outer apply combine transport
 corrections plan plans
 engine simulate forecast planner audit
-lowrank asynchronous pipeline local_learning sharded bilevel elastic sites federated zeroth_order
+lowrank asynchronous pipeline local_learning sharded bilevel elastic sites federated zeroth_order sequence inference
 lightning data
 strategies/_private strategies/resume strategies/heads strategies/processes strategies/base strategies/replica
 strategies/planned strategies/asynchronous strategies/elastic strategies/pipeline
-strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/sites
+strategies/sharded strategies/zeroth_order strategies/named strategies/slow_link strategies/sequence strategies/sites
 strategies/bilevel_module strategies/bilevel strategies/__init__
 privacy callbacks report export recipes cli _earlier/removed __init__
 """

@@ -30,6 +30,7 @@ from lightning_dopt.strategies.named import (
 from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.planned import PlannedStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.sequence import SequenceParallelStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
 from lightning_dopt.strategies.slow_link import SlowLinkStrategy
@@ -58,6 +59,7 @@ __all__ = [
     "PipelineStrategy",
     "PlannedStrategy",
     "ReplicaStrategy",
+    "SequenceParallelStrategy",
     "ShardedSiteStrategy",
     "ShardedStrategy",
     "SiteStrategy",
@@ -132,6 +134,9 @@ _TABLE = {
     ),
     "pipeline": _Entry(
         PipelineStrategy, "one model in stages over the ranks; its arguments choose schedule, cuts and compression"
+    ),
+    "sequence_parallel": _Entry(
+        SequenceParallelStrategy, "long sequences in segments over groups of ranks, within the blocks of a transformer"
     ),
     "sharded": _Entry(ShardedStrategy, "FSDP2 with counted messages; its arguments compress them", notebook=False),
     "qsdp": _Entry(ShardedStrategy, "FSDP2 with unbiased 8-bit weights and gradients", _codecs(qsdp()), notebook=False),

@@ -1,5 +1,5 @@
 # A diffusion transformer on scikit-learn's digits; `python -m lightning_dopt.recipes.diffusion` samples from one on several ranks.
-# Command:   dopt fit -c diffusion/digits
+# Command:   dopt fit -c recipes/diffusion/digits.yaml
 # Needs:     pip install 'lightning_dopt[diffusion]'
 
 seed_everything: 0
@@ -11,7 +11,7 @@ trainer:
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
-    init_args: {save_dir: runs, name: diffusion}
+    init_args: {save_dir: runs, name: diffusion_digits}
   strategy:
     class_path: lightning_dopt.CompressedDDPStrategy
 model:

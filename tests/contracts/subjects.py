@@ -59,8 +59,9 @@ class Subject:
 
     @property
     def peer(self):
-        """DDP on as many ranks, with the same batches."""
-        return Subject("ddp", "ddp", ranks=self.ranks, replicas=self.replicas, exact=True)
+        """DDP on as many ranks, with the same batches; with the same module where results are compared."""
+        adapt = self.adapt if self.exact else unchanged
+        return Subject("ddp", "ddp", ranks=self.ranks, replicas=self.replicas, exact=True, adapt=adapt)
 
 
 class OneReplica(DDPStrategy):
@@ -116,6 +117,21 @@ def with_sgd(**settings):
     return adapt
 
 
+class Attends(torch.nn.Module):
+    def forward(self, x):
+        return x + 0.5 * torch.nn.functional.scaled_dot_product_attention(x, x, x)
+
+
+def with_attention(module):
+    """In training, the outputs of the first layer pass two blocks without weights, as a sequence."""
+    first = next((part for part in module.modules() if isinstance(part, torch.nn.Linear)), None)
+    if hasattr(module, "attention"):
+        return
+    module.attention = blocks = torch.nn.Sequential(Attends(), Attends())
+    if first is not None:
+        first.register_forward_hook(lambda _, x, y: blocks(y[..., None])[..., 0] if torch.is_grad_enabled() else y)
+
+
 @contextmanager
 def lighthouse(folder):
     os.environ.update(DOPT_HOST="localhost", RUST_LOG="error")
@@ -164,6 +180,7 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject("sites", "sites", _SITE, exact=True, around=new_store),
         Subject("zeroth_order", "zeroth order", optimizer=sgd, adapt=with_sgd(lr=0.01)),
         Subject("pipeline", "pipeline", {"network": "net", "num_microbatches": 2}, replicas=1, exact=True),
+        Subject("sequence_parallel", "sequence", {"blocks": "attention"}, replicas=1, exact=True, adapt=with_attention),
         Subject("sharded", "sharded", exact=True),
         Subject("qsdp", "sharded"),
         Subject("zeropp", "sharded"),

@@ -55,7 +55,7 @@ def work(world, row, name, folder):
     quiet()
     warnings.simplefilter("ignore")
     subject = SUBJECTS[name]
-    peer = _OF_DDP.setdefault((row, subject.replicas), {})
+    peer = _OF_DDP.setdefault((row, subject.peer.replicas, subject.peer.adapt), {})
     if ROWS[row].ddp and not peer:
         peer["weights"], peer["seen"] = measured(row, subject.peer, world.rank, folder / "ddp")
     try:

@@ -26,6 +26,7 @@ SMALL = {
         "--data.init_args.max_bytes=60000",
     ],
     "bilevel": [],
+    "diffusion": ["--model.init_args.width=16", "--trainer.check_val_every_n_epoch=1"],
     "vision": ["--model.init_args.model_args={depths: [1, 1, 1, 1], dims: [8, 8, 8, 8]}"],
 }
 
@@ -43,6 +44,12 @@ class Command(cli.DoptCLI):
             run=False,
             args=["-c", str(recipe), *options],
         )
+
+
+@pytest.fixture(autouse=True)
+def _with_its_extra(request: pytest.FixtureRequest) -> None:
+    if "diffusion" in request.node.name:
+        pytest.importorskip("diffusers")
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt import DiLoCoStrategy, SequenceParallelStrategy, plans
 from recipes.llm import ByteGPT
-from tests.contracts.subjects import SUBJECTS
+from tests.contracts.subjects import OneReplica
 from tests.support.trainer_tools import flat, quiet, trainer
 
 pytestmark = pytest.mark.trainer
@@ -32,12 +32,12 @@ def trained(world, strategy, dropout=0.0, ckpt=None, seed=0, **options):
     module, text = ByteGPT(2, 2, 16, 10, dropout, 0.01, warmup_steps=0, max_steps=6), torch.randint(256, (24, 10))
     torch.manual_seed(seed)
     made = trainer(strategy, world.size, max_steps=6, precision="64-true", **options)
-    made.fit(module, DataLoader(text, 2), DataLoader(text[:4], 2), ckpt_path=ckpt)
+    made.fit(module.double(), DataLoader(text, 2), DataLoader(text[:4], 2), ckpt_path=ckpt)
     return flat(module)
 
 
 def next_to_ddp(world):
-    peer = SUBJECTS["sequence_parallel"].peer.make()
+    peer = OneReplica(process_group_backend="gloo")
     options = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.1}
     return trained(world, SequenceParallelStrategy(), **options), trained(world, peer, **options)
 
@@ -77,7 +77,9 @@ def own_batches(world):
     os.environ["LOCAL_RANK"] = str(world.rank)
     quiet()
     with pytest.raises(ValueError, match="ranks 0 to 1 share sequences, but have different batches"):
-        trainer(SequenceParallelStrategy(), max_steps=1).fit(Shifted(1, 2, 16, 10), DataLoader(torch.ones(4, 10).long()))
+        trainer(SequenceParallelStrategy(), max_steps=1).fit(
+            Shifted(1, 2, 16, 10), DataLoader(torch.ones(4, 10).long())
+        )
 
 
 def test_different_batches_in_a_group_are_refused(ranks):
