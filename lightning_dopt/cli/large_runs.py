@@ -6,9 +6,13 @@ import math
 import sys
 from collections.abc import Sequence
 
+import torch
+
 from lightning_dopt import limits, topology
 from lightning_dopt.cli.methods import Request
 from lightning_dopt.comm import Link
+from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.engine.build import selected
 from lightning_dopt.forecast import Shapes
 from lightning_dopt.forecast.closed_form import ClosedForm, closed_form
 from lightning_dopt.plan import Plan, Sync
@@ -63,12 +67,17 @@ def formula_instead(
         if n > limits.GRAPH_RANKS and not _by_formula(sync.topology):
             raise ValueError(f"-n={n}: at most {limits.GRAPH_RANKS:,} ranks with {sync.topology!r}")
     plan.check(n)
+    parameters = {name: torch.empty(tuple(shape), device="meta") for name, shape in shapes.items()}
+    for sync in plan:
+        if sync.what.slot != "buffers":
+            selected(sync, parameters)  # refuses a sync of nothing, for which the formula would give zero
     unequal = not isinstance(link, Link) or not isinstance(seconds, float)
     count = max(events(each, n, shapes, steps, unequal) for each in (plan, peer or plan))
     if count <= QUICK:
         return None
     by_rate = asked.given.get("lr") is None  # a schedule that reads the learning rate has no fixed one
-    formula = closed_form(plan, n, shapes, link, seconds) if by_rate else None
+    steady = by_rate and not any(_warms_up(sync, steps) for sync in plan)
+    formula = closed_form(plan, n, shapes, link, seconds) if steady else None
     if formula is not None:
         return formula
     if count > limits.FORECAST_EVENTS:
@@ -80,6 +89,12 @@ def formula_instead(
         )
     print(f"no closed form: following {count:,} events, which may take minutes", file=sys.stderr)
     return None
+
+
+def _warms_up(sync: Sync, steps: int) -> bool:
+    """Check whether a codec's first phases take more than a thousandth of the run; the formula knows only the last."""
+    codec, _ = as_compressor(sync.codec)
+    return codec.phase(int(steps * (sync.when.rate or 0.0)) // 1000) != codec.phase(limits.STEPS)
 
 
 def _by_formula(graph: topology.Topology) -> bool:

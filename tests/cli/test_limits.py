@@ -93,9 +93,11 @@ def test_a_configuration_at_the_limits(tmp_path):
         ("simulate qsr --lr 0.01 --steps 1e9", "has no closed form, .* give at most about [0-9,]+ --steps"),
         ("simulate gossip --topology random_regular -n 100000", r"at most 16,384 ranks with RandomRegular"),
         ("describe exact_diffusion -n 100000", "a mixing matrix has at most 16,384 ranks"),
+        ("simulate one_bit_adam -n 100000", "has no closed form"),  # all of its steps are in the warm-up
+        ("simulate apfl -n 100000", "selects none"),
         ("simulate diloco --codec " + "[" * 10**5, "--codec, line 1: nested more than 64 levels deep"),
     ],
-    ids=range(7),
+    ids=range(9),
 )
 def test_a_run_beyond_a_limit(line, said, tmp_path):
     status, output = capped(tmp_path, line)
