@@ -140,6 +140,23 @@ def before_sharding(call: Callable[[list[nn.Parameter], Any], None]) -> Iterator
         FSDPParamGroup.__init__ = usual  # type: ignore[method-assign]
 
 
+def before_numbers(convert: Callable[[Any], Any]) -> None:
+    """Pass every sharded tensor through ``convert`` before it becomes a number; torch takes this rank's part of it."""
+    from torch.distributed.tensor import DTensor
+
+    def converting(usual: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def number(tensor: Any) -> Any:
+            with torch._C._PreserveDispatchKeyGuard():  # type: ignore[attr-defined]
+                for key in ("Python", "PythonTLSSnapshot"):  # ``torch.tensor([...])`` turns tensor subclasses off
+                    torch._C._dispatch_tls_set_dispatch_key_excluded(getattr(torch._C.DispatchKey, key), False)
+                return usual(convert(tensor))
+
+        return number
+
+    for name in ("item", "__float__", "__int__", "__bool__"):
+        setattr(DTensor, name, converting(getattr(DTensor, name)))
+
+
 def mixes_tensors(error: BaseException) -> bool:
     """Whether torch has refused an operation on a sharded and a whole tensor."""
     return type(error) is RuntimeError and "got mixed torch.Tensor and DTensor" in str(error)

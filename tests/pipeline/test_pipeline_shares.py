@@ -154,6 +154,14 @@ class Counted(Tagger):
         return (batch[1] >= 0).sum()
 
 
+class ClipsByHand(Tagger):
+    def on_after_backward(self):
+        self.missing = [p.grad is None for p in self.parameters()]
+
+    def on_before_optimizer_step(self, optimizer):
+        nn.utils.clip_grad_norm_(self.parameters(), 1.0)
+
+
 def fit(module, strategy, devices=2):
     x, t = (torch.cat(column).detach() for column in zip(*reversed(list(batches())), strict=True))
     made = trainer(strategy, devices, max_epochs=1, use_distributed_sampler=False)
@@ -179,6 +187,8 @@ def test_a_trainer_takes_the_steps_of_one_process():
             fit(module, PipelineStrategy())
         assert all(map(torch.equal, before, module.model[-rank].parameters()))
         fit(Tagger(contrastive), PipelineStrategy(check_loss=False))
+        with pytest.raises(ValueError, match="gradient_clip_val"), pytest.warns(UserWarning, match="stages only"):
+            fit(ClipsByHand(tokens), PipelineStrategy())
         return found
 
     answers = on_ranks(job)

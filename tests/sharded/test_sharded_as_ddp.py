@@ -9,6 +9,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.plugins.environments import LightningEnvironment
+from lightning.pytorch.utilities import grad_norm
 from torch import nn
 
 from lightning_dopt import Int8, ShardedStrategy, lowrank, plans
@@ -135,6 +136,22 @@ def test_changes_of_shards_on_some_ranks_only_are_refused(hook):
         return module.global_step
 
     assert on_ranks(job) == [0, 0]
+
+
+def test_norms_in_hooks_are_those_of_the_whole_model():
+    class Norms(Regressor):
+        def on_before_optimizer_step(self, optimizer):
+            self.log_dict(grad_norm(self, 2))
+            self.size = float(sum(p.detach().square().sum() for p in self.parameters()))
+
+    def job(rank):
+        found = []
+        for strategy in (DDP, ShardedStrategy()):
+            trained(module := Norms(), strategy, max_steps=1, limit_val_batches=0)
+            found.append((module.size, module.trainer.callback_metrics["grad_2.0_norm_total"].item()))
+        assert found[1] == pytest.approx(found[0])
+
+    on_ranks(job)
 
 
 def test_lightnings_own_options_are_taken():

@@ -5,15 +5,16 @@ from __future__ import annotations
 import sys
 import time
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_dopt._patch import patched
+from lightning_dopt._patch import patch, patched
 from lightning_dopt.comm import SyncError, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.groups import device_of
@@ -138,6 +139,17 @@ def broadcast_into(tensor: Tensor, source: int, group: dist.ProcessGroup | None 
     outside.count_broadcast(wire.nbytes, source, group)
     if dist.get_rank() != source and wire is not part:
         part.copy_(wire)
+
+
+def around_loops(trainer: Any, context: Callable[[], AbstractContextManager[None]]) -> Callable[[], None]:
+    """Let a Trainer run its loops within a context, which can replace their errors. Returns a function that undoes this."""
+    usual = trainer._run_stage  # private: no hook of a strategy can replace an error
+
+    def run_stage() -> Any:
+        with context():
+            return usual()
+
+    return patch(trainer, _run_stage=run_stage)
 
 
 def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None = None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,6 +46,8 @@ class Absent(Tensor):
         with torch._C.DisableTorchFunctionSubclass():
             if name in _DESCRIBE or (name in ("to", "type_as") and not is_absent(first)):
                 return func(*args, **kwargs)
+            if name == "equal" and all(isinstance(tensor, nn.Parameter) for tensor in args):
+                return args[0] is args[1]  # BaseFinetuning looks for a parameter in an optimizer that way
             if isinstance(first, Absent):
                 if name == "__get__":
                     if getattr(func.__self__, "__name__", "") == "grad" and first.requires_grad:
@@ -122,6 +125,18 @@ def fill_in(tensor: Tensor, values: Tensor) -> None:
         vars(tensor).pop("model_name")
         vars(tensor).pop("usual_class", None)
     tensor.data = values
+
+
+@contextmanager
+def explained() -> Iterator[None]:
+    """Within the block, an error for an absent tensor keeps its one line, also if ``load_state_dict`` has wrapped it."""
+    try:
+        yield
+    except RuntimeError as error:
+        found = re.search(r"PipelineStrategy: '[^']*' is on another rank.*?weight_decay", str(error))
+        if found is None or not str(error).startswith("Error(s) in loading"):
+            raise
+        raise ValueError(found[0]) from error
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from lightning_dopt.pipeline.means import zero_of
 from lightning_dopt.pipeline.replay import replaced_forward
 from lightning_dopt.pipeline.shares import Loss, LossShares, Seeded
 from lightning_dopt.pipeline.trace import Unchanged
+from lightning_dopt.slots import distinct
 from lightning_dopt.strategies.base.whole import WAY, wait_for_all
 from lightning_dopt.strategies.heads import unchanged_metrics
 from lightning_dopt.strategies.pipeline.absent import readable
@@ -329,7 +330,7 @@ def _unchanged_attributes(module: LightningModule) -> Iterator[None]:
     """Within the block, what a step counts or collects in attributes and buffers of the module itself is forgotten."""
     own = dict(vars(module))
     lengths = [(value, len(value)) for value in own.values() if isinstance(value, list)]
-    buffers = [(name, buffer, buffer.clone()) for name, buffer in module.named_buffers(recurse=False)]
+    buffers = [(name, buffer, distinct(buffer).clone()) for name, buffer in module.named_buffers(recurse=False)]
     try:
         yield
     finally:
@@ -338,4 +339,4 @@ def _unchanged_attributes(module: LightningModule) -> Iterator[None]:
             del value[length:]
         for name, buffer, before in buffers:
             module._buffers[name] = buffer
-            buffer.data.copy_(before)
+            distinct(buffer.data).copy_(before)

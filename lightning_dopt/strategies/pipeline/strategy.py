@@ -34,8 +34,10 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
+from lightning_dopt.strategies.base.whole import around_loops
 from lightning_dopt.strategies.heads import attached, example_of
 from lightning_dopt.strategies.pipeline import checks
+from lightning_dopt.strategies.pipeline.absent import explained
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints, forget
 from lightning_dopt.strategies.pipeline.evaluation import PipelineEvaluation
 from lightning_dopt.strategies.pipeline.replicas import MEAN_GRADIENT, PipelineReplicas, check_plan, refuse_ties
@@ -282,7 +284,7 @@ class PipelineStrategy(PipelineEvaluation):
         """Replace calls of the network, metrics and clipping by versions over all stages, until :meth:`teardown`."""
         staged, several = self.staged, self._same_stages()
         assert staged is not None
-        self._undo.append(staged.replaced_forward())
+        self._undo += [staged.replaced_forward(), around_loops(trainer, explained)]
         self._undo += [staged.sync_metric(m, several) for m in module.modules() if isinstance(m, Metric)]
         if not fitting:
             return

@@ -29,29 +29,17 @@ def without_weights() -> AbstractContextManager[None]:
     return patched(fabric, _distributed_checkpoint_load=load_shards, _load_raw_module_state=lambda *_, **__: None)
 
 
-def around_loops(
-    trainer: Any, after_evaluation: Callable[[], None], around: Callable[[], AbstractContextManager[None]]
-) -> ExitStack:
-    """Let ``after_evaluation`` run before the hooks ``on_validation_end`` and ``on_test_end``, and all loops within ``around``.
-
-    Returns:
-        What undoes this when it is closed.
-    """
+def after_evaluation(trainer: Any, call: Callable[[], None]) -> ExitStack:
+    """Let ``call`` run before the hooks ``on_validation_end`` and ``on_test_end``, until the returned stack is closed."""
 
     def first(usual: Callable[..., None]) -> Callable[..., None]:
-        def call(*args: Any, **kwargs: Any) -> None:
-            after_evaluation()
+        def both(*args: Any, **kwargs: Any) -> None:
+            call()
             usual(*args, **kwargs)
 
-        return call
+        return both
 
-    stack, run = ExitStack(), trainer._run_stage
-
-    def run_stage() -> Any:
-        with around():
-            return run()
-
-    stack.enter_context(patched(trainer, _run_stage=run_stage))
+    stack = ExitStack()
     for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
         stack.enter_context(patched(loop, _on_evaluation_end=first(loop._on_evaluation_end)))
     return stack

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_dopt.comm import SyncError
 from lightning_dopt.sharded import _private
-from lightning_dopt.strategies.base import whole
-from lightning_dopt.strategies.sharded.guards import NOT_WHOLE, ShardError
+from lightning_dopt.strategies.sharded.guards import NOT_WHOLE, ShardError, wait_or_refuse
 
 _ATTRIBUTE = "_lightning_dopt_calls"
 
@@ -58,11 +55,7 @@ class Calls:
             return
         if self.in_step:
             raise ShardError(NOT_WHOLE)
-        try:
-            ranks = _private.process_groups_of(group)[0]
-            whole.wait_for_all("ShardedStrategy: a call of a submodule", timedelta(seconds=whole.PATIENCE), ranks)
-        except SyncError:
-            raise ShardError(NOT_WHOLE) from None
+        wait_or_refuse("a call of a submodule", _private.process_groups_of(group)[0])
         _private.prepare(self.module)
         unit.unshard()
         self._gathered.append((owner, unit))

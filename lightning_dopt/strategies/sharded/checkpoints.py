@@ -14,6 +14,7 @@ import torch
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.resume import ExactResume, shard_folders
+from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.resume.rank_store import Main
 from lightning_dopt.strategies.resume.resume import ordinary
 from lightning_dopt.strategies.sharded import _lightning, folders
@@ -38,7 +39,19 @@ class ShardedCheckpoints:
         """Whether the module holds the weights of a fit, so that a checkpoint can resume it."""
         self.weights_only: bool | None = None
         """The option of the present load."""
+        self._final_buffers: State | None = None
         self._own: tuple[State, bool] | None = None
+
+    def begin(self) -> None:
+        """Start training."""
+        self.trained, self._final_buffers = True, None
+
+    def end(self) -> None:
+        """Keep this rank's state at the end of training for checkpoints that are saved later."""
+        module = self.strategy.lightning_module
+        assert module is not None
+        self.resume.on_train_end(module.trainer)
+        self._final_buffers = copied(_saved_buffers(module))
 
     def save(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
         """Write a small file for each rank, then the shards, then remove the files of the save before.
@@ -82,7 +95,7 @@ class ShardedCheckpoints:
             "resume": self.resume.save_state(s.lightning_module.trainer),
             "loops": checkpoint["loops"],
             "ledger": s.ledger.state_dict(),
-            "buffers": _saved_buffers(s.lightning_module),
+            "buffers": self._final_buffers or _saved_buffers(s.lightning_module),
         }
 
     def load(self, path: Any, read: Callable[[Any], State]) -> State:

@@ -5,14 +5,19 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from datetime import timedelta
+from functools import cache, partial
 from typing import Any, NoReturn
 
 from torch import Tensor, nn
 
+from lightning_dopt.comm import SyncError
 from lightning_dopt.sharded import _private
+from lightning_dopt.strategies.base import whole
 from lightning_dopt.strategies.base.whole import WAY
 
+_MESHES: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The meshes of guarded modules; other sharded tensors behave as torch has it."""
 _NEED_WHOLE = {"ModelPruning", "StochasticWeightAveraging", "WeightAveraging"}
 NOT_WHOLE = (
     f"ShardedStrategy: this rank has only shards of the weights here; put code that needs whole ones into {WAY}; if a step uses "
@@ -25,8 +30,13 @@ class ShardError(ValueError, RuntimeError):
 
 
 def guard(module: nn.Module) -> None:
-    """Refuse to write the entries of a module's state dict, which are only this rank's shards."""
+    """Refuse to write the entries of a module's state dict, which are only this rank's shards.
+
+    Numbers that are computed from its shards, such as norms, become those of the whole weights.
+    """
+    _complete_numbers()
     for group in _private.groups_of(module):
+        _MESHES.update(p.device_mesh for p in _private.parameters_of(group))
         for owner, _, _ in _private.places_of(group):
             if _mark_shards not in owner._state_dict_hooks.values():
                 owner._register_state_dict_hook(_mark_shards)  # type: ignore[no-untyped-call]
@@ -62,6 +72,17 @@ def refuse_callbacks(callbacks: Sequence[Any]) -> None:
             )
 
 
+def refuse_sparse_gradients(module: nn.Module) -> None:
+    """Refuse embeddings with sparse gradients, which cannot be reduced in shards.
+
+    Raises:
+        ValueError: there is one.
+    """
+    for name, part in module.named_modules():
+        if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.requires_grad:
+            raise ValueError(f"ShardedStrategy: '{name}' has sparse gradients, which have no shards; set sparse=False")
+
+
 def refuse_sharded_loss(loss: Tensor) -> None:
     """Refuse a loss that was computed from shards.
 
@@ -73,6 +94,31 @@ def refuse_sharded_loss(loss: Tensor) -> None:
             "ShardedStrategy: the loss uses weights outside of their unit's forward, as a penalty over parameters() does; take the "
             "optimizer's weight_decay, or wrap=[], with which all weights are whole during a step"
         )
+
+
+def wait_or_refuse(what: str, group: Any) -> None:
+    """Wait until all ranks of a group do something for which shards must be gathered.
+
+    Raises:
+        ShardError: they do not, within a few seconds.
+    """
+    try:
+        whole.wait_for_all(f"ShardedStrategy: {what}", timedelta(seconds=whole.PATIENCE), group)
+    except SyncError:
+        raise ShardError(NOT_WHOLE) from None
+
+
+@cache
+def _complete_numbers() -> None:
+    _private.before_numbers(_completed)
+
+
+def _completed(tensor: Any) -> Any:
+    mesh = tensor.device_mesh
+    if mesh not in _MESHES or tensor.numel() != 1 or all(place.is_replicate() for place in tensor.placements):
+        return tensor
+    wait_or_refuse("a number from shards", mesh.get_group(mesh.ndim - 1))
+    return tensor.detach().full_tensor()
 
 
 def _mark_shards(module: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:

@@ -17,7 +17,7 @@ from lightning_dopt.strategies.base.whole import WholeModel, tensors_of
 from lightning_dopt.strategies.sharded import guards
 from lightning_dopt.strategies.sharded.calls import Calls
 from lightning_dopt.strategies.sharded.nodes import NodeReplicas
-from lightning_dopt.strategies.sharded.start import UNEQUAL_CHANGES, LateLoads, sharded_parameters, take_values
+from lightning_dopt.strategies.sharded.start import UNEQUAL_CHANGES, LateLoads, sharded_parameters, share, take_values
 
 T = TypeVar("T")
 
@@ -131,10 +131,18 @@ class ShardedSteps(WholeModel):
             with self._answers("start of the shards"):
                 self._loads.follow()
 
+    def _share_buffers(self) -> None:
+        """Give all ranks the buffers of rank 0, as DDP does. Collective."""
+        buffers = list(self._trainer.lightning_module.buffers())
+        if buffers:
+            with self._answers("buffers of the module"):
+                share(buffers, self.root_device)
+
     def on_validation_start(self) -> None:
-        """Validate the mean of all nodes."""
+        """Validate the mean of all nodes, with the buffers of rank 0."""
         super().on_validation_start()
         self._follow_hooks()
+        self._share_buffers()
         if self._nodes is not None:
             self._nodes.show()
 
@@ -172,6 +180,7 @@ class ShardedSteps(WholeModel):
                     outside.count(value.to_local().nbytes * (value.device_mesh.size() - 1))
                     value = value.to(self.root_device).full_tensor()
                 values[name] = value.to(device, copy=True)
+        share([values[name] for name, _ in module.named_buffers()], device)
         return values
 
     def _ordinary_module(self) -> AbstractContextManager[None]:

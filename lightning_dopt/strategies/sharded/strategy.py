@@ -36,7 +36,7 @@ from lightning_dopt.sharded.agreement import UnitAgreement
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.meter import log_ledger
-from lightning_dopt.strategies.base.whole import wait_for_all
+from lightning_dopt.strategies.base.whole import around_loops, wait_for_all
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.sharded import _lightning, folders, guards, start
 from lightning_dopt.strategies.sharded.checkpoints import ShardedCheckpoints
@@ -192,6 +192,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         assert module is not None
         if fitting:
             guards.refuse_callbacks(trainer.callbacks)
+            guards.refuse_sparse_gradients(module)
         self._hooks.keep(module)
         with self._answers("start of the shards"):
             self._shard(module)
@@ -200,7 +201,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         refuse_mixed_dtypes(module)
         guards.guard(module)
         self._hooks.restore(module)
-        self._patches = _lightning.around_loops(trainer, self._calls.free, guards.explained)
+        self._patches = _lightning.after_evaluation(trainer, self._calls.free)
+        self._patches.callback(around_loops(trainer, guards.explained))
         if fitting:
             self._new_ledger()
             self.steps = 0
@@ -279,7 +281,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._loads.stop()
         if self._nodes is not None and self.driver is not None:
             self._nodes.begin(self.driver)
-        self._checkpoints.trained = True
+        self._checkpoints.begin()
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, with messages between nodes before and after; the next forward draws new random numbers."""
@@ -298,8 +300,9 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         return out
 
     def finish_training(self) -> None:
-        """Leave the mean of all nodes in the module."""
-        self._checkpoints.resume.on_train_end(self._trainer)
+        """Leave the mean of all nodes in the module, with the buffers of rank 0."""
+        self._checkpoints.end()
+        self._share_buffers()
         if self._nodes is not None and self.driver is not None:
             self._nodes.end(self.driver, self._unite_optimizers)
 
