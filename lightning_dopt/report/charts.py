@@ -13,6 +13,8 @@ POINTS = 1000
 """Points of a curve; of more only every second, third and so on is drawn."""
 GREY = "#808080"
 """Readable on white and on black."""
+DASHES = ("solid", "dashed", "dotted")
+"""Runs with equal losses, such as DDP and compressed DDP, would hide each other if all lines were solid."""
 
 Points = Sequence[tuple[float, float]]
 
@@ -37,7 +39,7 @@ def curves(title: str, units: tuple[Unit, ...], lines: Mapping[int, Points], pal
     for run, points in lines.items():
         drawn = [(x / unit.size, y) for x, y in thinned(points) if x > 0 or not logarithmic]
         x, y = [x for x, _ in drawn], [y for _, y in drawn]
-        _tag(figure.line(x, y, color=palette[run], line_width=2), run)
+        _tag(figure.line(x, y, color=palette[run], line_width=2, line_dash=DASHES[run % len(DASHES)]), run)
         if len(drawn) <= 50:
             _tag(figure.scatter(x, y, color=palette[run], size=5), run)
     return figure

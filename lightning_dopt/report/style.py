@@ -1,7 +1,7 @@
 """Style and script of the report."""
 
 STYLE = """
-:root { color-scheme: light dark; --line: #8884; --best: #2a9d5c; }
+:root { color-scheme: light dark; --line: #8884; --best: #2a9d5c; background: Canvas; }
 body { font: 16px/1.5 system-ui, sans-serif; max-width: 1240px; margin: 0 auto; padding: 0 16px 48px; }
 h1 { margin: 24px 0 8px; } h2 { margin: 40px 0 4px; } h3 { margin: 20px 0 4px; font-size: 1rem; }
 p { margin: 4px 0; max-width: 50em; overflow-wrap: anywhere; } ul { padding-left: 1.2em; }
@@ -11,6 +11,7 @@ td, th { padding: 6px 10px; border-bottom: 1px solid var(--line); text-align: ri
 th { font-weight: 600; } th:first-child { text-align: left; }
 thead th { vertical-align: bottom; font-size: .85rem; }
 .summary { width: 100%; } .summary td { white-space: nowrap; } .summary tbody th { min-width: 9em; overflow-wrap: break-word; }
+.summary tbody th { padding-left: 1.9em; } .summary tbody th i { margin-left: -1.25em; }
 .best { font-weight: 700; color: var(--best); } .best span::before { content: "★ "; }
 .wide { overflow-x: auto; } .matrix td, .matrix th { white-space: nowrap; }
 .charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 480px), 1fr)); gap: 16px; }
@@ -24,6 +25,7 @@ thead th { vertical-align: bottom; font-size: .85rem; }
   .summary tbody { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 340px), 1fr)); gap: 0 32px; }
   .summary thead { display: none; } .summary tr { display: block; padding: 10px 0; border-bottom: 1px solid var(--line); }
   .summary th, .summary td { display: block; border: 0; padding: 2px 0; text-align: left; }
+  .summary tbody th { padding-left: 1.25em; }
   .summary td { display: flex; white-space: normal; justify-content: space-between; gap: 12px; }
   .summary td::before { content: attr(data-title); font-weight: 400; color: GrayText; }
   .summary td span { white-space: nowrap; }
