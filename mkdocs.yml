@@ -177,7 +177,7 @@ nav:
       - Metrics: reference/metrics.md
       - Topologies: reference/topologies.md
       - Refused combinations: reference/refusals.md
-      - Tested against DDP: reference/works_as_with_ddp.md
+      - Compatibility with DDP: reference/works_as_with_ddp.md
       - Coming from other libraries: reference/coming_from.md
   - Measurements:
       - measurements/index.md
