@@ -84,6 +84,8 @@ def measured_times(
 
 def _fastest(module: nn.Module, calls: list[tuple[Any, Any]], repeats: int, device: torch.device) -> float:
     """The shortest time of all calls of a unit on a device."""
+    if any(tensor.is_meta for tensor in tensors(calls)):  # this rank takes the times of rank 0
+        return 0.0
     if any(tensor.device != device for tensor in tensors(calls)):
         module = copy.deepcopy(module).to(device)
         calls = tree_map_only(Tensor, lambda tensor: tensor.to(device), calls)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from lightning_dopt.pipeline.batches import first_samples, samples
+from lightning_dopt.pipeline.batches import cut_batch, first_samples, samples
 from lightning_dopt.pipeline.means import Site, with_scaled_means, zero_of
 
 Loss = Callable[[Any, Any], Tensor]
@@ -23,7 +23,7 @@ Seeded = Callable[[int], AbstractContextManager[Any]]
 Counts = dict[Site, float]
 
 CHECKED_BYTES = 1 << 26
-"""The check takes as many micro-batches as have this many bytes of output, and at least two."""
+"""The check takes as many samples as have this many bytes of output, and at least two."""
 
 
 class _Counted(BaseException):
@@ -70,7 +70,11 @@ class LossShares:
                 return loss(output, parts[m])
         if not self._checked:
             self._checked = True
-            self._compare(output, m, parts, seeded)
+            try:
+                self._compare(output, m, parts, seeded)
+            except torch.cuda.OutOfMemoryError:
+                self._sums = False
+                _warn_unchecked("the device has no room for the outputs of two samples")
         recount = partial(self._counted, output, m, parts, seeded)
         if self._counts is None:
             self._counts = recount()
@@ -145,10 +149,11 @@ class LossShares:
 
     def _compare(self, output: Any, m: int, parts: Sequence[Any], seeded: Seeded) -> None:
         """Find the weights with which micro-batches give the gradient of the whole batch, for made-up outputs."""
-        fitting = CHECKED_BYTES // max(1, sum(tensor.nbytes for tensor in _floats(output)))
-        own, parts = samples(parts[m]), parts[: max(2, fitting)]
+        own = samples(parts[m])
+        fitting = CHECKED_BYTES * own // max(1, sum(tensor.nbytes for tensor in _floats(output)))
+        batch = first_samples(self._batch, max(2, fitting))
+        parts = cut_batch(batch, min(len(parts), samples(batch)))[0]
         ends = [0, *accumulate(map(samples, parts))]
-        batch = first_samples(self._batch, ends[-1])
         whole = _stand_in(output, own, ends[-1], varied=True)
         pieces = [_rows(whole, ends[k], ends[k + 1], ends[-1]) for k in range(len(parts))]
 
@@ -165,11 +170,7 @@ class LossShares:
         counts = self._find_means(whole, batch, pieces, parts, seeded, random)
         if random:
             if self.check and self._last is None and self.count is None:
-                warnings.warn(
-                    "the loss draws random numbers, so it cannot be compared with that of micro-batches; it is taken for a mean "
-                    "over samples",
-                    stacklevel=2,
-                )
+                _warn_unchecked("it draws random numbers")
             return
         gaps = []
         for sums in (False, True) if self.count is None else (False,):
@@ -204,6 +205,13 @@ class LossShares:
             (self._additive if abs(total - added) <= allowed else self._ignored).add(site.stack)
         self._last = next((site for site in reversed(totals) if site.stack not in self._ignored), None)
         return counts
+
+
+def _warn_unchecked(reason: str) -> None:
+    warnings.warn(
+        f"a pipeline's loss cannot be compared with those of its micro-batches, since {reason}; it is taken for a mean",
+        stacklevel=2,
+    )
 
 
 def _floats(output: Any) -> list[Tensor]:

@@ -90,6 +90,19 @@ def test_micro_batches_add_up_to_the_whole_batch(name, first):
     assert_as_the_whole(LOSSES[name], LossShares(LOSSES[name], None, True, ""), chosen[first:] + chosen[:first])
 
 
+def test_large_outputs_are_checked_with_two_samples(monkeypatch):
+    monkeypatch.setattr("lightning_dopt.pipeline.shares.CHECKED_BYTES", 1)
+    sizes = []
+
+    def loss(y, t):
+        sizes.append(len(y))
+        return tokens(y, t)
+
+    y, t = list(batches())[1]
+    torch.testing.assert_close(in_parts(LossShares(loss, None, True, ""), y, t), tokens(y, t))
+    assert max(sizes) == 3, "the largest micro-batch"
+
+
 def test_a_mean_that_is_not_recognized_needs_the_count_of_the_module():
     padded = list(batches())[1:]
     with pytest.raises(ValueError, match=r"gradients differ by \d+\.\d%; advice$"):

@@ -110,14 +110,11 @@ class ShardsItself(Regressor):
         fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
 
-def test_the_start_is_rank_0s_in_configure_model_and_if_others_have_no_weights():
+def test_the_start_is_rank_0s_in_configure_model():
     def job(rank):
-        with torch.device("meta" if rank else "cpu"):
-            lazy = Regressor(optimizer=still, seed=7)
-        return [trained(module, ShardedStrategy(), max_steps=1) for module in (ShardsItself(optimizer=still), lazy)]
+        return trained(ShardsItself(optimizer=still), ShardedStrategy(), max_steps=1)
 
-    for ends in on_ranks(job):
-        assert all(torch.equal(end, flat(Regressor(seed=7))) for end in ends)
+    assert all(torch.equal(end, flat(Regressor(seed=7))) for end in on_ranks(job))
 
 
 @pytest.mark.parametrize("hook", ["on_fit_start", "on_train_epoch_start"])

@@ -137,6 +137,23 @@ def test_training_starts_from_what_rank_0_has_loaded_in_any_hook(make):
 
 
 @pytest.mark.parametrize("make", FAMILIES)
+def test_only_rank_0_needs_weights_also_to_resume(make, tmp_path):
+    def job(rank):
+        ends = []
+        for device, steps, path in (("cpu", 3, None), ("meta", 2, None), ("meta", 3, tmp_path / "2.ckpt")):
+            with torch.device(device if rank else "cpu"):
+                module = Regressor(net)
+            made = trainer(make(), max_steps=steps)
+            made.fit(module, regression(), regression(4), ckpt_path=path)
+            made.save_checkpoint(tmp_path / f"{steps}.ckpt")
+            with made.strategy.whole_model():
+                ends.append(flat(module))
+        assert torch.equal(ends[0], ends[2])
+
+    on_ranks(job)
+
+
+@pytest.mark.parametrize("make", FAMILIES)
 def test_a_penalty_on_weights_is_refused_on_all_ranks_before_any_update(make):
     class Penalized(Regressor):
         def training_step(self, batch, batch_idx):

@@ -131,6 +131,13 @@ def substituted(module: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Non
             table[key] = old
 
 
+def give_memory(tensor: Tensor, device: torch.device) -> None:
+    """Give a parameter or buffer on the meta device uninitialized memory. It stays the same object."""
+    empty = torch.empty_like(tensor, device=device)
+    is_parameter = isinstance(tensor, nn.Parameter)
+    torch.utils.swap_tensors(tensor, nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty)
+
+
 def broadcast_into(tensor: Tensor, source: int, group: dist.ProcessGroup | None = None) -> None:
     """Give a tensor the values that it has on global rank ``source``, wherever it is on each rank. Collective."""
     part = distinct(tensor.data)

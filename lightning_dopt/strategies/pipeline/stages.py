@@ -17,8 +17,7 @@ from lightning_dopt.engine import equal
 from lightning_dopt.lightning import LightningModule, move_data_to_device
 from lightning_dopt.local_learning.heads import Heads
 from lightning_dopt.pipeline import Stage, cut
-from lightning_dopt.strategies.base.whole import broadcast_into, tensors_of
-from lightning_dopt.strategies.heads import weights_device
+from lightning_dopt.strategies.base.whole import broadcast_into, give_memory, tensors_of
 from lightning_dopt.strategies.pipeline.absent import Absent, empty_out, fill_in, is_absent, readable
 from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, own_names
 
@@ -39,7 +38,7 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
     """
     example = module.example_input_array
     example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
-    example = example.to(weights_device(module)) if isinstance(example, Tensor) else None
+    example = example.to(next(module.parameters(), example).device) if isinstance(example, Tensor) else None
     if options.balance == "time" and example is None:
         raise ValueError(
             f"{NAME}(balance='time'): needs {type(module).__name__}.example_input_array, an input of the network"
@@ -91,6 +90,7 @@ class StagesOfModule:
         self.tied = [name for name, p in module.named_parameters() if id(p) in shared]
         """Names of parameters in stages of several ranks."""
         self._started: dict[str, int] | None = None
+        self._partial = False  # whether some ranks have never had the whole model
 
     @property
     def own(self) -> list[nn.Parameter]:
@@ -106,7 +106,7 @@ class StagesOfModule:
     @property
     def runs_alone(self) -> bool:
         """Whether this rank has the whole network on its device."""
-        return not self.freed and (self.device == HOST or not self.foreign)
+        return not (self.freed or self._partial) and (self.device == HOST or not self.foreign)
 
     def missing(self) -> list[str]:
         """Names of freed tensors that this rank must hold."""
@@ -118,10 +118,32 @@ class StagesOfModule:
 
     # ------------------------------------------------------------------ start
 
+    def materialize(self) -> None:
+        """Give ranks that have created the module on the meta device their own stages, from rank 0. Collective.
+
+        Raises:
+            ValueError: rank 0 has no values either.
+        """
+        named = list(tensors_of(self.module))
+        first, *others = plain.all_gather([name for name, tensor in named if tensor.is_meta])
+        if first:
+            raise ValueError(
+                f"{NAME}: '{first[0]}' is on the meta device of rank 0; only other ranks may create it there"
+            )
+        wanted = {name for names in others for name in names}
+        self._partial = bool(wanted)
+        for name, tensor in named:
+            if tensor.is_meta:
+                give_memory(tensor, HOST)
+                if name in self.foreign:
+                    empty_out(tensor, name, self.device)
+            if name in wanted:
+                _receive(tensor)
+
     def spread(self) -> None:
         """Give all ranks the values of rank 0, as far as they differ. Collective."""
-        self._share([tensor for _, tensor in tensors_of(self.module)])
         self._started = self._digests()
+        self._share(self._started)
 
     def follow(self) -> bool:
         """Give all ranks the values of rank 0 that hooks have changed since :meth:`spread`. Collective.
@@ -135,17 +157,26 @@ class StagesOfModule:
         mine = [name for name, value in self._started.items() if now.get(name, value) != value]
         changed = {name for names in plain.all_gather(mine) for name in names}
         if changed:
-            self._share([tensor for name, tensor in tensors_of(self.module) if name in changed])
-            self._started = self._digests()
+            self._started = now
+            self._share({name: value for name, value in now.items() if name in changed})
         return bool(changed)
 
     def _digests(self) -> dict[str, int]:
-        named = dict(tensors_of(self.module))
+        named = {name: tensor for name, tensor in tensors_of(self.module) if not is_absent(tensor)}
         return dict(zip(named, equal.digests(named.values()), strict=True))
 
-    def _share(self, tensors: list[Tensor]) -> None:
-        for tensor in compress(tensors, equal.differing(tensors)):
-            broadcast_into(tensor, 0)
+    def _share(self, digests: dict[str, int]) -> None:
+        """Broadcast those of the tensors with these digests that differ from rank 0's on a rank that has them."""
+        assert self._started is not None
+        if len(set(plain.all_gather(hash(tuple(digests.values()))))) == 1:
+            return
+        first, *others = plain.all_gather(digests)
+        tensors = dict(tensors_of(self.module))
+        for name, value in first.items():
+            if any(theirs.get(name, value) != value for theirs in others):
+                _receive(tensors[name])
+                if name in digests:
+                    self._started[name] = value
 
     # ------------------------------------------------------------------ memory
 
@@ -182,6 +213,7 @@ class StagesOfModule:
 
     def fill(self) -> None:
         """Give every rank the values of all stages, without auxiliary heads; those of other ranks are on the host. Collective."""
+        self._partial = False
         for name, tensor in self._of_model():
             if name in self.holders:
                 if is_absent(tensor):
@@ -252,6 +284,11 @@ class StagesOfModule:
             plain.send(mine, self.zero)
             return []
         return [plain.receive(peer) if peer != self.zero else mine for peer in self.ranks]
+
+
+def _receive(tensor: Tensor) -> None:
+    """Take part in a broadcast from rank 0; an absent tensor stays so."""
+    broadcast_into(torch.empty(tensor.shape, dtype=tensor.dtype, device=HOST) if is_absent(tensor) else tensor, 0)
 
 
 def _absent(named: Iterable[tuple[str, Tensor]]) -> list[str]:

@@ -211,8 +211,10 @@ class PipelineStrategy(PipelineEvaluation):
             stages = self._with_heads(module, stages)
         self.parts = StagesOfModule(module, stages, self._holders(program), mesh.rows("stage")[0], self.root_device)
         refuse_ties(self._pipelines, self.parts.tied)
-        if not any(plain.all_gather(self.parts.freed)) and not self._checkpoints.restored:
-            with self._answers("start of the stages"):
+        with self._answers("start of the stages"):
+            apart = any(plain.all_gather(self.parts.freed))
+            self.parts.materialize()
+            if not apart and not self._checkpoints.restored:
                 self.parts.spread()
         missing = [name for names in plain.all_gather(self.parts.missing()) for name in names]
         if missing:

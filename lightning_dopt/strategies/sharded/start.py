@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from lightning_dopt.comm import plain
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.sharded import _private
-from lightning_dopt.strategies.base.whole import WAY, broadcast_into
+from lightning_dopt.strategies.base.whole import WAY, broadcast_into, give_memory
 
 UNEQUAL_CHANGES = f"ShardedStrategy: only some ranks have changed their shards of {{}}; change weights within {WAY}"
 _ATTRIBUTE = "_lightning_dopt_loads"
@@ -45,9 +45,7 @@ def share(tensors: Sequence[Tensor], device: torch.device, group: dist.ProcessGr
         if values[0] is None or len(set(values)) == 1:
             continue
         if tensor.is_meta:
-            empty = torch.empty_like(tensor, device=device)
-            is_parameter = isinstance(tensor, nn.Parameter)
-            torch.utils.swap_tensors(tensor, nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty)
+            give_memory(tensor, device)
         broadcast_into(tensor, source, group)
 
 
