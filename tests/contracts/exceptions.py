@@ -4,8 +4,24 @@ from __future__ import annotations
 
 _OWN_STEPS = "two_optimizers step_at_epoch_end"
 _OTHER_OPTIMIZERS = "adam_and_schedule master_weights schedule_free"
+_SHARDED = {
+    "only shards of the weights": "model_in_a_hook",
+    "only some ranks have changed": "weights_on_one_rank",
+    "needs a whole model": "stochastic_weight_averaging pruning",
+    "set sparse=False": "sparse_gradients",
+}
 
 REFUSED = {
+    "sharded": _SHARDED,
+    "flexdemo": _SHARDED,
+    "pipeline": {
+        "has changed since it was cut": "task_heads",
+        "is on another rank": "model_in_a_hook penalty pruning teacher",
+        "averages a whole model": "stochastic_weight_averaging",
+        "automatic optimization": _OWN_STEPS,
+        "is outside of it": "tied_and_unused used_by_one_rank sparse_gradients",
+        "once, not 2 times": "several_loaders",
+    },
     "zeroth order": {
         "without momentum": _OTHER_OPTIMIZERS,
         "automatic optimization": _OWN_STEPS,
@@ -29,6 +45,8 @@ _NO_COMMON_STEP = (
 )
 
 DIFFERENT = {
+    ("gradients_in_hooks", "pipeline"): "a rank has the gradients of its own stages only; a warning says so",
+    **dict.fromkeys((("double", "sharded"), ("double", "flexdemo")), "Lightning refuses it with FSDP2"),
     ("gradients_in_hooks", "zeroth order"): _NO_BACKWARD,
     ("order_of_hooks", "zeroth order"): _NO_BACKWARD,
     ("gradients_in_hooks", "bilevel"): _OWN_DERIVATIVES,
