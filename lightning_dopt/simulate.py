@@ -89,7 +89,7 @@ class Simulation:
                 plan,
                 replica,
                 world,
-                lr=_lr_of(opt),
+                lr=_lr_of(opt, replica),
                 optimizer_state=partial(state_tensor, opt, replica),
                 optimizers=[opt],
                 offload=offload,
@@ -182,5 +182,6 @@ def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:
     return [pace.of(v, max(speeds)) for v in speeds]
 
 
-def _lr_of(optimizer: Optimizer) -> Callable[[str], float]:
-    return lambda name: float(optimizer.param_groups[0]["lr"])
+def _lr_of(optimizer: Optimizer, replica: Replica) -> Callable[[str], float]:
+    places = {id(p): k for k, group in enumerate(optimizer.param_groups) for p in group["params"]}
+    return lambda name: float(optimizer.param_groups[places.get(id(replica.get(name)), 0)]["lr"])

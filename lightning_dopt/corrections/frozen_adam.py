@@ -60,6 +60,10 @@ class FrozenAdam(Correction):
         self.after = check_int("FrozenAdam", "after", after, 0)
         self.stable = None if stable is None else check_float("FrozenAdam", "stable", stable, 0.0, 1.0, open_high=True)
 
+    def keeps_zeros(self, n: int) -> bool:
+        """Return true: elements that never had a gradient have no variance, and do not move."""
+        return True
+
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         for sync in plan:

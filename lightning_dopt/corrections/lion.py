@@ -47,6 +47,10 @@ class LionMomentum(Correction):
         self.spread = check_float("LionMomentum", "spread", spread, 0.0, open_high=True)
         self.seed = check_int("LionMomentum", "seed", seed, 0)
 
+    def keeps_zeros(self, n: int) -> bool:
+        """Return whether the signs that ranks send by turns cancel."""
+        return n % 2 == 0 and not self.spread
+
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
         return _BoundLion(self, context)

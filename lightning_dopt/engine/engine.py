@@ -28,10 +28,12 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.inner import InnerOptimizers, Shards
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
+from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.state import EngineState
+from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane
 
@@ -159,6 +161,8 @@ class Engine(EngineState):
         self._buffer_host, self.buffer_runner = build.averaged_buffers() if sync_buffers else (None, None)
         self._buffers_first = plan.overlaps and world.leave_out is None
         """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
+        self._masks = MaskedGradients(plan, self.parameters, world.size)
+        self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()
 
     def _replace_plan(self, plan: Plan) -> None:
@@ -256,6 +260,10 @@ class Engine(EngineState):
     def count(self) -> None:
         """Count a step, after the optimizer's update."""
         _later.advance()
+        if self._masks.steps_left:
+            self._masks.stepped()
+        if self.zero_rates.names:
+            self.zero_rates.stepped()
         self.schedule.begin_rounds(self.step)
         self.step += 1
         self.world.step = self.step
@@ -324,9 +332,11 @@ class Engine(EngineState):
             order = runner.sync.apply.order
             if order != "atc" and self.schedule.may_be_due(runner.sync, step):
                 self.flat.reclaim()
+                kept = self.zero_rates.keep()
                 self._rounds.send(runner, step)
                 if order == "cta":
                     yield from runner.apply(step)
+                self.zero_rates.restore(kept)
         due = {runner.sync.what.slot for runner in self.between if runner.sync.when.due(step)}
         if self.between:
             self.flat.reclaim()
@@ -361,6 +371,7 @@ class Engine(EngineState):
     def close(self) -> None:
         """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
         self.half.close()
+        self._masks.close()
         self.inner.close()
 
     @on_lanes
@@ -394,12 +405,14 @@ class Engine(EngineState):
         yield from self.schedule.measure(step)
         if self._buffers_first:
             yield from self._average_buffers(step)
+        kept = self.zero_rates.keep()
         for runner in self.runners:
             yield from self._rounds.tick(runner, step)
             if any(c.rechosen() for c in self.corrections):
                 for other in self.all_runners:
                     if other.sync.what.slot in ("parameters", "gradients"):
                         other.renew()
+        self.zero_rates.restore(kept)
         if not self._buffers_first:
             yield from self._average_buffers(step)
         self.world.end_round()
@@ -443,12 +456,14 @@ class Engine(EngineState):
         _later.flush()
         self.world.step = self.step
         self.flat.reclaim()
+        kept = self.zero_rates.keep()
         for runner in self.runners:
             for lane in runner.lanes:
                 yield from lane.drain()
         for runner in self.runners:
             if runner.sync.when.at_end:
                 yield from self._rounds.run(runner, self.step)
+        self.zero_rates.restore(kept)
         if self.buffer_runner is not None and self.buffer_runner.sync.when.at_end:
             yield from self._rounds.average_buffers(self.buffer_runner, self.step)
 

@@ -62,6 +62,13 @@ class InnerOptimizers:
         optimizer, k = self._places[name]
         return optimizer, optimizer.param_groups[k]
 
+    def without_rate(self) -> set[str]:
+        """The names of the parameters with a learning rate of zero. Rates on an accelerator are not waited for, and not zero."""
+        groups = [
+            group for optimizer in self._optimizers for group in optimizer.param_groups if _is_zero(group.get("lr"))
+        ]
+        return {self._names[id(p)] for group in groups for p in group["params"] if id(p) in self._names}
+
     def follow(self, corrections: Sequence[BoundCorrection]) -> None:
         """From now on, step the parameters in :attr:`BoundCorrection.directions` by ``x <- (1 - lr weight_decay) x - lr d``.
 
@@ -122,6 +129,10 @@ class InnerOptimizers:
         for handle in self._handles:
             handle.remove()
         self._handles = []
+
+
+def _is_zero(rate: Tensor | float | None) -> bool:
+    return (not isinstance(rate, Tensor) or rate.is_cpu) and bool(rate == 0)
 
 
 def state_tensor(optimizer: Optimizer, parameters: Mapping[str, Tensor], name: str, key: str) -> Tensor:

@@ -15,6 +15,7 @@ from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.plan import Plan
 
 
@@ -32,6 +33,7 @@ class EngineState:
         corrections: Those of the plan, bound to this replica.
         schedule: Knows which syncs belong to a step.
         half: What happens between backward and the optimizer's update.
+        zero_rates: Holds parameters with a learning rate of zero.
     """
 
     plan: Plan
@@ -44,6 +46,7 @@ class EngineState:
     corrections: list[BoundCorrection]
     schedule: Due
     half: GradientHalf
+    zero_rates: ZeroRates
     _begun: bool
     _given: Plan
     """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
@@ -80,6 +83,7 @@ class EngineState:
             "ledger": self.world.ledger.state_dict(),
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
             "late": self._late_state(),
+            **({"zero_rates": sorted(self.zero_rates.names)} if self.zero_rates.names else {}),
         }
 
     def _late_state(self) -> dict[str, Any] | None:
@@ -134,6 +138,7 @@ class EngineState:
         self.world.ledger.load_state_dict(state["ledger"])
         if self.world.clock is not None and state["clock"] is not None:
             self.world.clock.load_state_dict(state["clock"])
+        self.zero_rates.names = set(state.get("zero_rates", ()))
         late = state.get("late")
         if late is not None and self.world.leave_out is not None:
             self.world.leave_out.load_state_dict(late["timing"], self.world.now)

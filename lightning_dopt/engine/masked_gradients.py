@@ -1,0 +1,141 @@
+"""Refuses gradient masks under plans that would move the masked elements."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, MutableMapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt import _later
+from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.spreading import may_spread, spreader
+from lightning_dopt.plan import Plan, Sync
+
+STEPS = 2
+"""Steps that are watched; the second sees hooks that were registered after the engine was made."""
+_NOTICEABLE = 1e-3
+"""Elements below this share of the largest may become zero by rounding."""
+
+
+class MaskedGradients:
+    """Watches the first steps for user code that sets elements of a gradient to zero.
+
+    Zeros alone prove nothing: most rows of an embedding have them in most steps. A mask shows in an element that backward gave
+    a value and that is zero afterwards: after a hook on the parameter or, if ranks exchange weights, after the optimizer's step.
+    Where ranks exchange gradients, masks outside of hooks act on the result, and so they hold.
+
+    Args:
+        plan: What the engine does.
+        parameters: Trainable parameters by name.
+        size: World size.
+    """
+
+    def __init__(self, plan: Plan, parameters: Mapping[str, Tensor], size: int) -> None:
+        self.plan, self.parameters, self.size = plan, parameters, size
+        lossy = [sync for sync in plan if sync.what.slot in ("parameters", "gradients") and may_spread(sync)]
+        self._syncs: dict[str, Sync] = {name: sync for sync in lossy for name in selected(sync, parameters)}
+        self.steps_left = STEPS if self._syncs else 0
+        self._until_step = not plan.corrections and all(sync.what.slot != "gradients" for sync in plan)
+        """Whether only the user changes gradients between backward and the end of the step."""
+        self._after_backward: dict[str, Tensor] = {}
+        self._undo: list[Callable[[], None]] = []
+        self._watch()
+
+    def stepped(self) -> None:
+        """After the optimizer's update, while :attr:`steps_left` is not zero.
+
+        Raises:
+            ValueError: a gradient was masked, and the plan does not keep zeros.
+        """
+        for name, before in self._after_backward.items():
+            gradient = self.parameters[name].grad
+            if gradient is not None and gradient.layout == torch.strided:
+                self._compare(name, before & gradient.any(), gradient)  # a gradient of zeros may be zero_grad's
+        self.close()
+        self.steps_left -= 1
+        if self.steps_left:
+            self._watch()
+
+    def close(self) -> None:
+        """Leave the parameters' hooks as the user set them."""
+        for undo in self._undo:
+            undo()
+        self._undo, self._after_backward = [], {}
+
+    def _watch(self) -> None:
+        for name in self._syncs:
+            parameter = self.parameters[name]
+            if parameter.is_meta or not (parameter.requires_grad and parameter.is_leaf):
+                continue
+            for hooks, accumulated in _hooks(parameter):
+                for key, hook in list(hooks.items()):
+                    if not str(getattr(hook, "__module__", "")).startswith("lightning_dopt.engine."):
+                        hooks[key] = _Watched(hook, accumulated, partial(self._compare, name))
+                        self._undo.append(partial(_unwrap, hooks, key))
+            if self._until_step:
+                handle = parameter.register_post_accumulate_grad_hook(_Noting(self._after_backward, name))
+                self._undo.append(handle.remove)
+
+    def _compare(self, name: str, before: Tensor, after: Tensor) -> None:
+        _later.read((before & (after == 0)).any(), partial(self._refuse, name))
+
+    def _refuse(self, name: str, masked: list[float]) -> None:
+        sync = self._syncs[name]
+        component = spreader(self.plan, sync, self.size) if masked[0] else None
+        if component is None:
+            return
+        late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""
+        raise ValueError(
+            f"the gradient of {name!r} is masked, but {component!r} would move the masked elements: {late}make the trained "
+            "part a parameter of its own, or use a plan that keeps zeros, such as DiLoCoStrategy or CompressedDDPStrategy"
+        )
+
+
+class _Watched:
+    """A hook of the user, which reports the elements that had a value before it, and the gradient after it."""
+
+    def __init__(self, hook: Callable[[Tensor], Any], accumulated: bool, report: Callable[[Tensor, Tensor], None]):
+        self.hook, self.accumulated, self.report = hook, accumulated, report
+
+    def __call__(self, argument: Tensor) -> Any:
+        before = _with_value(argument.grad if self.accumulated else argument)
+        result = self.hook(argument)
+        after = argument.grad if self.accumulated else argument
+        if isinstance(result, Tensor):
+            after = result
+        if before is not None and after is not None and after.layout == torch.strided:
+            self.report(before, after)
+        return result
+
+
+class _Noting:
+    """A hook that notes which elements of the accumulated gradient have a value."""
+
+    def __init__(self, notes: dict[str, Tensor], name: str) -> None:
+        self.notes, self.name = notes, name
+
+    def __call__(self, parameter: Tensor) -> None:
+        if (found := _with_value(parameter.grad)) is not None:
+            self.notes[self.name] = found
+
+
+def _with_value(gradient: Tensor | None) -> Tensor | None:
+    """Return which elements are clearly not zero; none, if one is not finite. ``None`` for sparse and empty gradients."""
+    if gradient is None or gradient.layout != torch.strided or not gradient.numel():
+        return None
+    size = gradient.detach().abs()
+    return size > _NOTICEABLE * size.max()
+
+
+def _hooks(parameter: Tensor) -> list[tuple[MutableMapping[int, Any], bool]]:
+    """Return the hooks before and after accumulation, each with whether it is the latter. torch has no public way to them."""
+    found = ((parameter._backward_hooks, False), (parameter._post_accumulate_grad_hooks, True))
+    return [(hooks, accumulated) for hooks, accumulated in found if hooks]
+
+
+def _unwrap(hooks: MutableMapping[int, Any], key: int) -> None:
+    if isinstance(hooks.get(key), _Watched):  # unless the user has removed it
+        hooks[key] = hooks[key].hook

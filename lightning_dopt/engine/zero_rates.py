@@ -1,0 +1,71 @@
+"""Keeps parameters with a learning rate of zero where they are, under syncs of weights that would move them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from torch import Tensor
+
+from lightning_dopt.apply import Blocking
+from lightning_dopt.engine.inner import InnerOptimizers
+from lightning_dopt.engine.spreading import may_spread
+from lightning_dopt.engine.sync_runner import SyncRunner
+
+
+class ZeroRates:
+    """Undoes what a lossy codec or an outer optimizer does to parameters that no rank's optimizer has moved.
+
+    A parameter is held if its learning rate has been zero in every step since its replicas were last known to be equal: since
+    the start, or since the last round of a plan that leaves them equal. All ranks have the same rates, so they hold the same
+    parameters without a message. If no parameter is trained none is held: ranks that only average are to agree.
+
+    Args:
+        parameters: Trainable parameters by name.
+        inner: Their optimizers.
+        runners: The syncs before and after the optimizer's update.
+    """
+
+    def __init__(self, parameters: Mapping[str, Tensor], inner: InnerOptimizers, runners: Sequence[SyncRunner]) -> None:
+        self.parameters, self.inner = parameters, inner
+        self._runners = [runner for runner in runners if runner.sync.what.slot == "parameters"]
+        moves = any(may_spread(runner.sync) or runner.sync.outer is not None for runner in self._runners)
+        self.names: set[str] = inner.without_rate() if moves else set()
+        """The parameters with a rate of zero in all of those steps."""
+        self._equalizer = self._runners[0] if moves and _leaves_equal(self._runners) else None
+        self._rounds = 0
+
+    def stepped(self) -> None:
+        """After each update of the optimizer, while there are :attr:`names`."""
+        self.names &= self.inner.without_rate()
+
+    def keep(self) -> dict[str, Tensor]:
+        """Before syncs run: return copies of the parameters to hold."""
+        if self._equalizer is not None:
+            self._rounds = self._equalizer.rounds
+        if not self.names or len(self.names) == len(self.parameters):
+            return {}
+        return {name: self.parameters[name].detach().clone() for name in self.names}
+
+    def restore(self, kept: Mapping[str, Tensor]) -> None:
+        """After they have run: put the copies back, into the anchors as well."""
+        for name, value in kept.items():
+            self.parameters[name].detach().copy_(value)
+        if kept:
+            self._reset_anchors(kept)
+        if self._equalizer is not None and self._equalizer.rounds != self._rounds:
+            self.names = self.inner.without_rate()
+
+    def _reset_anchors(self, names: Iterable[str]) -> None:
+        for lane in (lane for runner in self._runners if not runner.packed for lane in runner.lanes):
+            if lane.anchor is None:
+                continue
+            views = zip(lane.lane.fields, lane.lane.views(lane.anchor), lane.lane.views(lane.lane.live), strict=True)
+            for field, anchor, live in views:
+                if field.name in names:
+                    anchor.copy_(live)
+
+
+def _leaves_equal(runners: Sequence[SyncRunner]) -> bool:
+    """Whether the parameters have one sync, after which all replicas are equal and nothing is in flight."""
+    sync = runners[0].sync
+    return len(runners) == 1 and sync.signal == "delta" and sync.topology.complete and sync.apply == Blocking()

@@ -1,0 +1,209 @@
+"""Elements that the user holds still, by a mask on gradients or a learning rate of zero, stay still under every plan."""
+
+import copy
+import inspect
+from functools import partial
+
+import pytest
+import torch
+
+from lightning_dopt import Int8, Sign, Simulation, plans
+from lightning_dopt.compress import DRIVE
+from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+SHAPE = (24, 16)
+START = {name: torch.randn(SHAPE, generator=torch.Generator().manual_seed(k)) for k, name in enumerate("abc")}
+MASK = (torch.arange(24) >= 20)[:, None] & (torch.arange(16) % 2 == 0)
+"""Whole rows, and single elements of the others."""
+
+OPTIONS = {
+    "streaming_diloco": {"overlap": 1, "fragments": 2},
+    "one_bit_adam": {"dense_steps": 3},
+    "apfl": {"match": "*"},
+    "local_gda": {"maximise": "c"},
+}
+OTHER_MODELS = {"dipaco", "cellm", "savic", "fish_mask"}
+"""Plans that need special modules or optimizers. Their messages are exact and their outer steps elementwise."""
+MOVE_BY_DEFINITION = {"fsgld", "dprox_sgt", "drcgd", "riemannian_tracking"}
+"""Noise, a penalty and a retraction are a part of these methods' objective, as weight decay is."""
+REFUSE_MASKS = {
+    "isoloco", "l_greco", "powersgd", "drive", "sign_sgd", "efficient_adam", "demo", "dion",
+    "choco_sgd", "deep_squeeze", "moniqua", "beer", "sketched", "fedzip", "sparseloco",
+}  # fmt: skip
+NAMES = [name for name in plans.__all__ if name not in OTHER_MODELS | MOVE_BY_DEFINITION]
+
+
+def plan_of(name):
+    method = plans.published()[name]
+    often = {"sync_every": 2} if "sync_every" in inspect.signature(method).parameters else {}
+    return method(**often, **OPTIONS.get(name, {}))
+
+
+def simulation(plan, rule=torch.optim.SGD, n=2, rate=0.01, hook=None, afterwards=None):
+    """Replicas of three matrices; ``a`` has the learning rate ``rate``, and ``b`` the hook."""
+
+    def optimizer(parameters):
+        if hook is not None:
+            hook(parameters[1])
+        return rule([{"params": parameters[:1], "lr": rate}, {"params": parameters[1:]}], lr=0.01)
+
+    def backward(rank, replica, step):
+        target = torch.randn(SHAPE, generator=torch.Generator().manual_seed(10 * step + rank))
+        sum((p - target).square().sum() for p in replica.values()).backward()
+        if afterwards is not None:
+            afterwards(replica["b"])
+
+    return Simulation(plan, n, lambda rank: START, backward, optimizer)
+
+
+def named(name, **options):
+    rules = {"one_bit_adam": torch.optim.Adam, "desloc": torch.optim.Adam, "mt_dao": torch.optim.Adam}
+    rules |= dict.fromkeys(("qg_dsgdm", "dmsgd"), partial(torch.optim.SGD, momentum=0.9))
+    return simulation(plan_of(name), rules.get(name, torch.optim.SGD), **options)
+
+
+def moved(run, name):
+    return (run.stacked(name) != START[name]).any(0)
+
+
+def masking(parameter):
+    parameter.register_hook(lambda gradient: gradient * MASK)
+
+
+def masking_after_accumulation(parameter):
+    parameter.register_post_accumulate_grad_hook(mask)
+
+
+def mask(parameter):
+    parameter.grad.mul_(MASK)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_group_with_learning_rate_zero_stays_still(name):
+    run = named(name, rate=0.0).run(5).finish()
+    assert not moved(run, "a").any()
+    assert moved(run, "b").any()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_masked_elements_stay_still_or_the_plan_is_refused(name):
+    run = named(name, hook=masking)
+    if name in REFUSE_MASKS:
+        with pytest.raises(ValueError, match=r"^the gradient of 'b' is masked, but \w+\(.*Strategy$"):
+            run.run(1)
+        assert not moved(run, "b").any()
+    else:
+        run.run(5).finish()
+        assert not moved(run, "b")[~MASK].any()
+        assert moved(run, "b")[MASK].any()
+
+
+@pytest.mark.parametrize(
+    ("plan", "options"),
+    [
+        (plans.demo(), {"hook": masking_after_accumulation}),
+        (plans.efficient_adam(), {"afterwards": mask}),
+        (plans.diloco(4, codec=Sign()), {"afterwards": mask}),
+        (plans.distributed_lion(), {"hook": masking, "n": 3}),
+    ],
+)
+def test_other_masks_and_configurations_are_refused(plan, options):
+    run = simulation(plan, **options)
+    with pytest.raises(ValueError, match="the gradient of 'b' is masked"):
+        run.run(1)
+
+
+def test_a_hook_that_is_registered_after_the_engine_is_seen():
+    run = simulation(plans.demo())
+    masking(run.replicas[0]["b"])
+    with pytest.raises(ValueError, match="the gradient of 'b' is masked"):
+        run.run(2)
+
+
+def test_hooks_that_mask_nothing_are_called_once_a_step_and_left_as_they_were():
+    calls = []
+
+    def clamp(gradient):
+        calls.append(1)
+        return gradient.clamp(-0.1, 0.1)
+
+    run = simulation(plans.efficient_adam(), hook=lambda p: p.register_hook(clamp)).run(3)
+    assert len(calls) == 2 * 3
+    assert list(run.replicas[0]["b"]._backward_hooks.values()) == [clamp]
+    assert not run.replicas[0]["b"]._post_accumulate_grad_hooks
+
+
+def set_rate(run, rate):
+    for optimizer in run.optimizers:
+        optimizer.param_groups[0]["lr"] = rate
+
+
+@pytest.mark.parametrize("plan", [plans.diloco(2), plans.diloco(2, codec=Int8()), plans.efficient_adam()])
+def test_a_group_stays_still_from_the_round_after_it_was_frozen_and_trains_again(plan):
+    run = simulation(plan).run(3)
+    set_rate(run, 0.0)
+    frozen = run.run(1).stacked("a")
+    assert torch.equal(run.run(4).stacked("a"), frozen)
+    set_rate(run, 0.01)
+    again = run.run(2).stacked("a")
+    assert torch.equal(again[0], again[1])
+    assert not torch.equal(again, frozen)
+
+
+def test_steps_between_two_rates_of_zero_are_averaged():
+    run = simulation(plans.diloco(3, codec=DRIVE()), rate=0.0).run(1)
+    set_rate(run, 0.01)
+    run.run(1)
+    set_rate(run, 0.0)
+    a = run.run(1).stacked("a")
+    assert torch.equal(a[0], a[1])
+    assert moved(run, "a").all()
+
+
+def test_a_resumed_run_holds_the_same_parameters():
+    first, second = (simulation(plans.diloco(2)) for _ in range(2))
+    first.run(2)
+    for run in (first, second):
+        set_rate(run, 0.0)
+    first.run(3)
+    for rank in range(2):
+        with torch.no_grad():
+            for name, parameter in second.replicas[rank].items():
+                parameter.copy_(first.replicas[rank][name])
+        second.engines[rank].load_state_dict(copy.deepcopy(first.engines[rank].state_dict()))
+    assert torch.equal(first.run(3).stacked("a"), second.run(3).stacked("a"))
+
+
+class HalfFrozen(Regressor):
+    """The first layer has a learning rate of zero, and half of the second a mask that is applied late."""
+
+    def __init__(self, masks):
+        super().__init__()
+        self.masks = masks
+
+    def on_before_optimizer_step(self, optimizer):
+        if self.masks:
+            self.net[2].weight.grad[:, :4] = 0.0
+
+    def configure_optimizers(self):
+        groups = [{"params": self.net[0].parameters(), "lr": 0.0}, {"params": self.net[2].parameters()}]
+        return torch.optim.AdamW(groups, lr=0.01, weight_decay=0.0)
+
+
+def test_with_a_trainer_beside_ddp():
+    def moved_by(strategy, masks):
+        module, before = HalfFrozen(masks), HalfFrozen(masks)
+        trainer(strategy, max_steps=4).fit(module, regression())
+        changed = (module.net[2].weight != before.net[2].weight).flatten().tolist()
+        return not torch.equal(module.net[0].weight, before.net[0].weight), changed
+
+    def job(rank):
+        for strategy in ("ddp", "demo"):
+            assert moved_by(strategy, masks=True) == (False, [False] * 4 + [True] * 4)
+        assert moved_by("efficient_adam", masks=False) == (False, [True] * 8)
+        with pytest.raises(ValueError, match=r"^the gradient of 'net.2.weight' is masked, but DRIVE\(\)"):
+            moved_by("efficient_adam", masks=True)
+
+    on_ranks(job)
