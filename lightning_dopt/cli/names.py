@@ -6,7 +6,7 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 from jsonargparse import get_loader, set_loader
@@ -42,6 +42,13 @@ _KINDS: dict[str, type[Part]] = {
 _OF_STRATEGY = ("weights", "gradients")
 """Keys of codecs only directly under the strategy; topologies and rules of hubs have ``weights``, too."""
 
+_NESTED = {
+    "codec": ("first", "second", "lowrank", "choices", "codecs"),
+    "when": ("one", "other"),
+    "topology": ("graph", "between"),
+}
+"""Options of components that take another component of the same kind."""
+
 STRATEGY = "trainer.strategy"
 """The option of Lightning's command line that accepts short names."""
 
@@ -63,6 +70,7 @@ def spelled_out(key: str, value: Any, within: str = "") -> Any:
     Raises:
         BadInputError: an unknown name.
     """
+    key = _kind_of(key, within)
     if isinstance(value, list):
         return [spelled_out(key, entry, within) for entry in value]
     if isinstance(value, (str, dict)) and _known(key) and (key not in _OF_STRATEGY or within == "strategy"):
@@ -71,6 +79,12 @@ def spelled_out(key: str, value: Any, within: str = "") -> Any:
         owner = within if key == "init_args" else key
         return {inner: spelled_out(inner, entry, owner) for inner, entry in value.items()}
     return value
+
+
+def _kind_of(key: str, within: str) -> str:
+    """Return the key that accepts the same names, such as ``codec`` for the ``first`` of a codec."""
+    kind = "codec" if within in _OF_STRATEGY else within
+    return kind if key in _NESTED.get(kind, ()) else key
 
 
 def options(words: Sequence[str], within: str = "") -> list[str]:
@@ -95,9 +109,10 @@ def options(words: Sequence[str], within: str = "") -> list[str]:
 def _option(word: str) -> str:
     option, equals, value = word.partition("=")
     *owners, key = [part for part in option.removeprefix("--").split(".") if part != "init_args"] or [""]
-    if not equals or not _known(key):
+    within = reduce(lambda outer, inner: _kind_of(inner, outer), owners, "")
+    if not equals or not _known(_kind_of(key, within)):
         return word
-    made = spelled_out(key, get_loader("yaml")(value) if value.startswith(("{", "[")) else value, "".join(owners[-1:]))
+    made = spelled_out(key, get_loader("yaml")(value) if value.startswith(("{", "[")) else value, within)
     return f"{option}={made if isinstance(made, str) else json.dumps(made)}"
 
 

@@ -372,6 +372,10 @@ def test_yaml_takes_torch_optimizers_and_links(tmp_path: Path) -> None:
     [
         (["=diloco"], plans.diloco()),
         (["=DiLoCo", ".sync-every=10", ".codec=int8", ".timeout=60"], plans.diloco(10, codec=Int8())),
+        (
+            ["=compressed_ddp", ".codec=compose", ".codec.first={top_k: {ratio: 0.1}}", ".codec.second=int8"],
+            plans.compressed_ddp(codecs.Compose(TopK(0.1), Int8())),
+        ),
         (["=k_gt", ".sync_every=4", ".topology=ring", ".timeout=60"], plans.k_gt(Ring(), 4)),
         (
             ["=ReplicaStrategy", ".plan=gossip", ".plan.codec=top-k", ".plan.codec.ratio=0.1"],
