@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
+import importlib
 import io
 import os
 import pickle
@@ -26,16 +27,20 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.fabric.plugins.environments import lightning as lightning_environment
 
 from lightning_dopt import ProcessGroupWorld
 from tests.support import startup
+from tests.support.cost import Cost
 from tests.support.full import FULL
+from tests.support.ports import free_port
 
 os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
 with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-if not FULL:
+if not FULL and os.environ.get("SHORTCUTS") != "0":
     startup.skip_idle_work()
+lightning_environment.find_free_network_port = free_port
 torch.set_num_threads(1)
 # Autograd counts devices at its first backward. Compilers register some, after which processes that are forked could not train.
 torch.zeros(1, requires_grad=True).sum().backward()
@@ -56,9 +61,18 @@ Files that mostly wait for timeouts alternate with files that compute, so that n
 """
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--cost", type=int, default=0, metavar="N", help="print the N files and tests with most CPU time")
+    parser.addoption("--all-extras", action="store_true", help="fail instead of skipping if a package is missing")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Parallel workers take files in the order of :data:`LONG`, not those with the most tests first."""
     config.option.loadscopereorder = False
+    if config.getoption("cost"):
+        config.pluginmanager.register(Cost(config.getoption("cost")))
+    if config.getoption("all_extras"):
+        pytest.importorskip = lambda name, *_, **__: importlib.import_module(name)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Callable
@@ -21,12 +22,15 @@ from lightning_dopt.asynchronous import (
     HubRule,
     OnArrival,
     Timer,
+    async_local,
     delayed_nesterov,
     fedasync,
     fedbuff,
+    real_time_hub,
 )
 from lightning_dopt.comm import SyncError
 from lightning_dopt.outer import SGD, Nesterov
+from tests.support.clock import real_time, virtual_time
 
 Ranks = Callable[..., list[Any]]
 SHORT = timedelta(seconds=20)
@@ -112,7 +116,7 @@ def test_every_push_counts_once_whatever_the_order(ranks: Ranks, rule: HubRule) 
 
 @pytest.mark.parametrize(
     "rule",
-    [delayed_nesterov(4), fedasync(), HubRule(Timer(0.02), outer=SGD(1.0))],
+    [delayed_nesterov(4), fedasync(), pytest.param(HubRule(Timer(0.02), outer=SGD(1.0)), marks=real_time)],
     ids=["nesterov", "fedasync", "timer"],
 )
 def test_training_comes_near_the_optimum(ranks: Ranks, rule: HubRule) -> None:
@@ -132,16 +136,26 @@ def test_a_buffer_keeps_what_is_too_few(ranks: Ranks) -> None:
 
 
 def hurried(world: ProcessGroupWorld) -> tuple[int, int, int]:
+    """All ranks share a clock with ticks of 2 ms. A step of rank 2 takes eight ticks, that of the others one."""
     x, _ = start()
     rule, steps = delayed_nesterov(3), LocalSteps(4, dynamic=True)
-    local = AsyncLocal(x, rule, steps, total_steps=400, timeout=SHORT)
-    local.start()
     quotas = []
-    while not local.done:
-        time.sleep((0.002, 0.002, 0.016)[world.rank])
-        if local.local_step():
-            quotas.append(local._quota)
-    local.stop()
+    with virtual_time(async_local, real_time_hub) as clock:
+        local = AsyncLocal(x, rule, steps, total_steps=400, timeout=SHORT)
+        local.start()
+        for tick in itertools.count(1):
+            clock.sleep(0.002)
+            if world.rank == 2 and tick == 1:  # the first phase is one step, which the others wait for
+                clock.sleep(0.014)
+            steps_now = not local.done and (world.rank < 2 or tick % 8 == 1)
+            dist.barrier()
+            if steps_now and local.local_step():
+                quotas.append(local._quota)
+            done = torch.tensor(int(local.done))
+            dist.all_reduce(done)
+            if done == 3:
+                break
+        local.stop()
     return local.steps, local.pushes, quotas[1]
 
 
@@ -231,10 +245,13 @@ def comes_late(world: ProcessGroupWorld) -> str:
     x, _ = start()
     local = AsyncLocal(x, HubRule(Count(2, wait=True)), 2, timeout=timedelta(seconds=1))
     local.start()
-    time.sleep(2.5 * (world.rank == 1))
+    if world.rank == 1:
+        dist.barrier()  # until rank 0 has given up
     local.local_step()
     with pytest.raises(SyncError) as caught:
         local.local_step()
+    if world.rank == 0:
+        dist.barrier()
     return str(caught.value)
 
 

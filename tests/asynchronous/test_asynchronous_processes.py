@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -18,6 +19,7 @@ from lightning_dopt.asynchronous import Acid, AsyncGossip, Averaging, Matchings,
 from lightning_dopt.comm import SyncError
 from lightning_dopt.topology import Chain, Ring, Star
 from lightning_dopt.topology.base import Topology
+from tests.support.clock import real_time
 from tests.support.problems import p1
 
 Momentum = Literal["none", "acid"]
@@ -116,6 +118,7 @@ def train(world: ProcessGroupWorld, momentum: Momentum) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("momentum", ["none", "acid"])
+@real_time
 def test_training_finds_the_common_optimum(ranks: Ranks, momentum: Momentum) -> None:
     out = ranks(train, 4, momentum)
     assert len(set(out)) == 1  # average() leaves the same on all ranks
@@ -202,21 +205,26 @@ def bounded(world: ProcessGroupWorld) -> list[int]:
     x = {"x": torch.zeros(4)}
     gossip = AsyncGossip(x, Ring(), timeout=SHORT, max_ahead=3)
     gossip.start()
-    dist.barrier()
     ahead = []
     if world.rank == 1:
         with gossip._lock:
+            dist.barrier()
+            dist.barrier()  # rank 0 has gone as far as it may
             time.sleep(0.3)
     else:
+        dist.barrier()
         for step in range(20):
             gossip.local_step()
             ahead.append(step + 1 - gossip.meetings)
+            if step == 2:
+                dist.barrier()
         stalled = gossip.ledger.stall_s
         assert stalled > 0.01
     gossip.stop()
     return ahead
 
 
+@real_time
 def test_a_rank_never_runs_ahead_of_its_meetings(ranks: Ranks) -> None:
     ahead = ranks(bounded, 2)[0]
     assert max(ahead) == 3
@@ -361,12 +369,10 @@ def hangs(world: ProcessGroupWorld, where: str) -> str:
     gossip = AsyncGossip(x, Ring(), timeout=SHORT, max_ahead=2)
     gossip.start()
     gossip._exchange.timeout = timedelta(seconds=0.5)
-    dist.barrier()
     if world.rank == 1:
-        with gossip._lock:
-            time.sleep(1.2 if where == "step" else 0.0)
-        if where == "stop":
-            time.sleep(1.2)
+        with gossip._lock if where == "step" else nullcontext():
+            dist.barrier()  # the lock is held before rank 0 begins
+            dist.barrier()  # and until it has given up
         return ""
 
     def go_on() -> None:
@@ -374,8 +380,10 @@ def hangs(world: ProcessGroupWorld, where: str) -> str:
             gossip.local_step()
         gossip.stop()
 
+    dist.barrier()
     with pytest.raises(SyncError) as caught:
         go_on()
+    dist.barrier()
     with pytest.raises(SyncError):
         gossip.local_step()
     return str(caught.value)
@@ -421,10 +429,11 @@ def test_connections_are_given_back(ranks: Ranks) -> None:
 def late(world: ProcessGroupWorld) -> str:
     gossip = AsyncGossip({"x": torch.zeros(4)}, Ring(), timeout=timedelta(seconds=0.3))
     if world.rank == 1:
-        time.sleep(0.8)
+        dist.barrier()  # until rank 0 has given up
         return ""
     with pytest.raises(SyncError) as caught:
         gossip.start()
+    dist.barrier()
     return str(caught.value)
 
 

@@ -24,6 +24,7 @@ from lightning_dopt.strategies.processes.hangs import Hangs, describe
 from lightning_dopt.strategies.processes.watch import Watch
 from lightning_dopt.strategies.replica.batch_times import Times
 from lightning_dopt.topology import FromAdjacency
+from tests.support.clock import VirtualTime, real_time
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
 Matrix = list[list[float]]
@@ -153,17 +154,18 @@ def test_who_is_waited_for() -> None:
     )
 
 
-def test_a_hang_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_hang_is_printed_once(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = VirtualTime()
+    monkeypatch.setattr("lightning_dopt.strategies.processes.hangs.time", clock)
     store = dist.HashStore()
     places: dict[int, Waiting | None] = {0: Waiting(3, "barrier"), 1: Waiting(3, "barrier"), 2: None}
     hangs = [Hangs(Watch(store, rank, 3), partial(places.get, rank), 0.2) for rank in places]
 
     def check(seconds: float) -> list[str]:
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+        for _ in range(round(seconds / 0.01)):
             for hang in hangs:
                 hang.check()
-            time.sleep(0.01)
+            clock.sleep(0.01)
         return capsys.readouterr().err.splitlines()
 
     assert check(0.05) == []
@@ -205,6 +207,7 @@ class Sleeper(Regressor):
         return super().training_step(batch, batch_idx)
 
 
+@real_time
 def test_a_slow_rank_a_slow_link_and_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     """First messages between ranks 0 and 1 are late, and rank 2 sleeps in step 33. Then it sleeps in every step."""
     monkeypatch.setattr(base, "Watch", partial(Watch, poll=0.1))

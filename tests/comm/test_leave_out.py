@@ -40,6 +40,7 @@ from lightning_dopt import (
     plans,
 )
 from lightning_dopt.comm import leave_out
+from tests.support.clock import real_time
 from tests.support.inside import first_lane, gradient_memory
 from tests.support.problems import sgd
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, trainer
@@ -300,6 +301,7 @@ class Waits(Regressor):
                 self.others.set()
 
 
+@real_time
 def test_with_a_trainer_beside_ddp(tmp_path: Path) -> None:
     """Equal to DDP with no rank late. With a late rank replicas stay equal, and a run resumes exactly with its late gradient."""
     forked = multiprocessing.get_context("fork")

@@ -19,6 +19,7 @@ from torch import Tensor
 from lightning_dopt import ProcessGroupWorld, SyncError, plans
 from lightning_dopt.engine import Engine
 from tests.support.broken import Processes
+from tests.support.clock import real_time
 
 Ranks = Callable[..., list[Any]]
 
@@ -104,6 +105,7 @@ def between(rank: int, job: Callable[[ProcessGroupWorld], None]) -> None:
     job(ProcessGroupWorld(timeout=timedelta(seconds=1)))
 
 
+@real_time
 def test_survivors_can_still_exchange() -> None:
     """After a rank has died, messages between the others arrive; what includes it fails at once."""
 
@@ -128,6 +130,7 @@ def test_survivors_can_still_exchange() -> None:
     assert {r: e.code for r, e in ended.items()} == {0: 0, 1: 0, 2: 3}, ended
 
 
+@real_time
 def test_a_peer_that_does_not_answer() -> None:
     """The wait ends after ``timeout`` of the world, not of the default group."""
 

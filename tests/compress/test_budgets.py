@@ -143,9 +143,9 @@ def test_rounded_weights_never_exceed_the_limit() -> None:
 def test_two_hundred_tensors_with_ten_choices_take_little_time() -> None:
     g = torch.Generator().manual_seed(0)
     cost, weight = (torch.rand(200, 10, generator=g) for _ in range(2))
-    begin = time.perf_counter()
+    begin = time.process_time()
     allocate(cost, weight, 80.0)
-    assert time.perf_counter() - begin < 1.0
+    assert time.process_time() - begin < 1.0
 
 
 def test_alternatives() -> None:

@@ -19,6 +19,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_dopt import ElasticStrategy, Int8, ReplicaStrategy, plans
 from lightning_dopt.elastic.workers import Lighthouse, Workers
 from lightning_dopt.elastic.world import ElasticWorld
+from tests.support.clock import real_time, until
+from tests.support.forked import Forked
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, quiet, regression, trainer
 
 pytestmark = pytest.mark.trainer
@@ -174,6 +176,7 @@ def test_a_run_whose_workers_are_all_gone_goes_on_from_the_last_checkpoint(tmp_p
     assert torch.equal(weights, again[0])
 
 
+@real_time
 def test_a_worker_leaves_and_another_joins(tmp_path: Path, address: str) -> None:
     """Worker 1 of 3 leaves by SIGTERM; later one with its number joins, with nothing but the command."""
     plan = plans.diloco(5)
@@ -183,10 +186,10 @@ def test_a_worker_leaves_and_another_joins(tmp_path: Path, address: str) -> None
 
     processes = [begin(tmp_path, address, j, 3, plan, 400, nap) for j in range(3)]
     log = tmp_path / "0.log"
-    _until(lambda: log.exists() and any(line.get("step", 0) >= 12 for line in read(log)))
+    until(lambda: log.exists() and any(line.get("step", 0) >= 12 for line in read(log)))
     processes[1].terminate()
     processes[1].join(20)
-    _until(lambda: read(log)[-1].get("members") == 2)
+    until(lambda: read(log)[-1].get("members") == 2)
     (tmp_path / "1.log").rename(tmp_path / "left.log")
     processes[1] = begin(tmp_path, address, 1, 3, plan, 400, nap, joiner_optimizer="fresh")
     end(processes)
@@ -221,13 +224,19 @@ def dies(self):
     send(self)
 if worker == 2 and first:
     ElasticEngine.send = dies
-work(folder, None, worker, 4, plans.diloco(10), 600, lambda step: 0.0 if (folder / "again").exists() else 0.1)
+if not first:  # it comes back once the others have gone on without it
+    until(lambda: all('"members": 3' in (folder / f"{{j}}.log").read_text() for j in (0, 1, 3)))
+work(folder, None, worker, 4, plans.diloco(10), 150, lambda step: 0.0 if (folder / "again").exists() else 0.004 * step)
 """
 
 
-def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(tmp_path: Path, address: str) -> None:
+@real_time
+def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(
+    tmp_path: Path, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Worker 2 of 4 is killed while the others are in a round with it; they go on, and it comes back by itself."""
     (tmp_path / "train.py").write_text(SCRIPT.format(root=str(ROOT)))
+    monkeypatch.setattr("lightning_dopt.elastic.workers.subprocess.Popen", Forked)
     said: list[str] = []
     workers = Workers([sys.executable, str(tmp_path / "train.py"), str(tmp_path)], range(4), 4, address, "localhost", 3)
     workers.log = said.append
@@ -235,7 +244,7 @@ def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(tmp_path: Path, add
     assert said == ["worker 2 ended by SIGKILL, restarting (1 of 3)"]
     logs = [read(tmp_path / f"{j}.log") for j in range(4)]
     for j in (0, 1, 3):
-        assert [line["step"] for line in logs[j][1:]] == list(range(1, 601))  # training never stopped or went back
+        assert [line["step"] for line in logs[j][1:]] == list(range(1, 151))  # training never stopped or went back
         assert {line["lost"] for line in logs[j] if "lost" in line} == {0, 1}  # the round it died in
         assert {line["members"] for line in logs[j] if "members" in line} == {3, 4}
         steps = {line["step"]: line for line in logs[j] if "step" in line}
@@ -246,10 +255,3 @@ def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(tmp_path: Path, add
     assert starts[1] % 10 == 0
     weights = [torch.load(tmp_path / f"{j}.pt") for j in range(4)]
     assert all(torch.equal(weights[0], other) for other in weights)
-
-
-def _until(condition: Callable[[], bool], timeout: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

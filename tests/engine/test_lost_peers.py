@@ -54,6 +54,7 @@ from lightning_dopt.strategies.processes.survivors import warn_of_launcher
 from lightning_dopt.topology import Hypercube, OnePeerHypercube
 from lightning_dopt.topology.base import Topology
 from tests.support.broken import Processes, Troubled, crash, die, say
+from tests.support.clock import real_time
 from tests.support.inside import first_lane
 from tests.support.problems import p1, sgd
 from tests.support.trainer_tools import Regressor, flat, regression, trainer
@@ -415,6 +416,7 @@ def doze(rank: int) -> None:
     say(json.dumps([counts, float(engine.run(engine.consensus())[1][0][0]), world.ledger.entries["parameters"].bytes]))
 
 
+@real_time
 def test_a_slow_process_is_left_alone() -> None:
     """Told in step 4, at rest from 5 to 8; the wait at step 9 is for the nap of step 5 and tells again."""
     with Processes(doze, 4) as processes:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from itertools import combinations, pairwise
@@ -318,10 +317,11 @@ def job(rank: int) -> Any:
         results.append((losses, [p.detach() for p in pipeline.parameters()], pipeline.state_dict()))
     late = Pipeline(cut(net(), 2), one_f_one_b(2, 2), loss, timeout=timedelta(seconds=1))
     if rank == 1:
-        time.sleep(2.0)
+        dist.barrier()  # until rank 0 has given up
         return results, ""
     with pytest.raises(SyncError) as error:
         late.step(data(4))
+    dist.barrier()
     return results, str(error.value)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -229,9 +228,11 @@ def faults(world: Any) -> tuple[str, str]:
     late = TorchPipeline(cut(net(), 4), program, loss, timeout=timedelta(seconds=1))
     late.step(data(16))
     if world.rank == 1:
-        time.sleep(2)
+        torch.distributed.barrier()  # until rank 0 has given up
         return broken, ""
-    return broken, told(late)
+    said = told(late)
+    torch.distributed.barrier()
+    return broken, said
 
 
 def test_faults_are_told(ranks: Callable[..., list[Any]]) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import pickle
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,9 @@ from torch.utils.data import DataLoader, Subset
 
 import lightning_dopt as dopt
 from lightning_dopt import AsyncLocalStrategy, LocalSteps, plans
-from lightning_dopt.asynchronous import AsyncLocal, Count, HubRule, OnArrival, fedasync
+from lightning_dopt.asynchronous import AsyncLocal, Count, HubRule, OnArrival, async_local, fedasync, real_time_hub
 from lightning_dopt.outer import Nesterov
+from tests.support.clock import VirtualTime, until
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 WAIT = HubRule(Count(2, wait=True), outer=Nesterov(0.7, 0.9))
@@ -39,20 +40,36 @@ def test_waiting_for_all_is_the_diloco_strategy() -> None:
     assert torch.equal(diloco_0, diloco_1)
 
 
-class Slow(Regressor):
-    def __init__(self, nap: float) -> None:
+class Paced(Regressor):
+    """A step of rank 0 takes 3 ms. One of rank 1 takes 60 ms and, but for the first, ends after 20 more steps of rank 0.
+
+    So if rank 0 waited for rank 1, both would wait for ever.
+    """
+
+    def __init__(self, clock: VirtualTime, fast_steps: Any) -> None:
         super().__init__()
-        self.nap, self.calls = nap, 0
+        self.clock, self.fast_steps, self.calls = clock, fast_steps, 0
 
     def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
+        if self.global_rank == 0:
+            self.fast_steps.value += 1
+        else:
+            until(lambda: self.fast_steps.value >= 20 * self.calls)
         self.calls += 1
-        time.sleep(self.nap)
+        self.clock.sleep((0.003, 0.06)[self.global_rank])
         return super().training_step(batch, batch_idx)
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        if self.global_rank == 0 and self.trainer.strategy.exchange.done:
+            self.fast_steps.value = 10**6
 
 
 def test_training_ends_with_the_sum_of_all_steps_and_no_rank_waits_for_a_slow_one() -> None:
-    def job(rank: int) -> tuple[int, torch.Tensor, int, float]:
-        module = Slow((0.003, 0.06)[rank])
+    fast_steps = multiprocessing.RawValue("i")
+
+    def job(rank: int) -> tuple[int, torch.Tensor, int]:
+        async_local.time = real_time_hub.time = clock = VirtualTime()
+        module = Paced(clock, fast_steps)
         strategy = AsyncLocalStrategy(
             local_steps=LocalSteps(8, dynamic=True), total_steps=160, codec=dopt.ErrorFeedback(dopt.Int8())
         )
@@ -60,15 +77,13 @@ def test_training_ends_with_the_sum_of_all_steps_and_no_rank_waits_for_a_slow_on
         data = regression(2048, seed=3)  # a target that so small a model can learn
         fitter.fit(module, data, DataLoader(Subset(data.dataset, range(64)), 32))  # ranks synchronize to validate
         assert fitter.callback_metrics["val_loss"] < 0.2  # 0.58 before training
-        stalled = float(fitter.callback_metrics["comm/stall_s"])
-        return module.calls, flat(module), fitter.global_step, stalled
+        return module.calls, flat(module), fitter.global_step
 
-    (fast, weights, steps, stalled), (slow, other, _, _) = on_ranks(job)
+    (fast, weights, steps), (slow, other, _) = on_ranks(job)
     assert fast == steps
     assert 160 <= fast + slow <= 160 + 2 * 8
     assert slow < fast / 2
     assert torch.equal(weights, other)
-    assert stalled < 2.0, "ten rounds of eight slow steps take 4.8 seconds"
 
 
 def test_resume_equals_the_run_that_was_saved(tmp_path: Path) -> None:

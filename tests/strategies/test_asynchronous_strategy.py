@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.topology import Complete, DirectedRing, Ring
+from tests.support.clock import real_time
 from tests.support.trainer_tools import Regressor, adam, fit, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.trainer
@@ -152,6 +153,7 @@ def solution(ranks: int, decay: float) -> torch.Tensor:
     return torch.linalg.solve(left, sum((x.T @ y / 16 for x, y in both), torch.zeros(3, 1)) / ranks).flatten()
 
 
+@real_time
 def test_dadao_finds_the_minimum_of_all_data() -> None:
     """Plain gossip with this learning rate ends 0.9 away from it, between the solutions of the ranks."""
 

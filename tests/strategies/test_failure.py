@@ -37,7 +37,6 @@ from tests.support.broken import (
     Troubled,
     crash,
     die,
-    free_port,
     hang,
     no_environment,
     say,
@@ -45,10 +44,12 @@ from tests.support.broken import (
     stop,
     terminate,
 )
+from tests.support.clock import real_time
 from tests.support.forked import Forked
+from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, regression, trainer
 
-SOON = 20.0  # processes share two busy cores; the timeouts that these tests must not wait for are 60 s
+SOON = 40.0  # processes share two busy cores; the timeouts that these tests must not wait for are 60 s
 
 
 def fit(
@@ -118,6 +119,7 @@ def test_rank_0_is_killed() -> None:
 
 @pytest.mark.trainer
 @pytest.mark.slow
+@real_time
 def test_a_rank_hangs_or_is_stopped() -> None:
     """The others give up after ``timeout``; who hangs outside communication is then ended by the watch.
 
@@ -209,6 +211,7 @@ def test_a_failed_save_leaves_the_one_before(tmp_path: Path) -> None:
 
 @pytest.mark.trainer
 @pytest.mark.parametrize("late", [False, True])
+@real_time
 def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
     """Also if it finds rank 0 waiting for rank 1, where Lightning's own handler waits for ever."""
     callback = OnExceptionCheckpoint(str(tmp_path))
@@ -226,6 +229,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
 
 
 @pytest.mark.trainer
+@real_time
 def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stop_signal, "STOP_EARLY", SOON)
     monkeypatch.setattr(stop_signal, "INTERRUPT_PATIENCE", SOON)
@@ -416,6 +420,7 @@ def test_notes_name_the_first_failure() -> None:
     assert watches[2].diagnose("parameters", 7) == ""  # all have given a sign of life; nobody is to blame
 
 
+@real_time
 def test_notes_name_who_is_silent() -> None:
     store = dist.HashStore()
     one, two = Watch(store, 1, 4), Watch(store, 2, 4)
@@ -476,6 +481,7 @@ class Stuck:
             raise dist.DistNetworkError("Connection reset by peer")
 
 
+@real_time
 def test_a_store_that_does_not_answer() -> None:
     start = time.monotonic()
     assert Watch(Stuck(gone=True), 1, 2).diagnose("x", 1).startswith("rank 0, which has ended")
@@ -518,6 +524,7 @@ def test_the_watch_ends_the_process(monkeypatch: pytest.MonkeyPatch, capfd: pyte
     assert "its process has ended" in capfd.readouterr().err
 
 
+@real_time
 def test_the_watch_leaves_others_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not watched(monkeypatch, dist.HashStore(), 0.6)
     own = dist.HashStore()

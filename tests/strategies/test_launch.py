@@ -16,8 +16,9 @@ from lightning.pytorch.trainer.connectors import accelerator_connector
 from torch import Tensor
 from torch.utils.data import DistributedSampler
 
-from tests.support.broken import Processes, free_port, no_environment, torchrun_environment
+from tests.support.broken import Processes, no_environment, torchrun_environment
 from tests.support.forked import Forked
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.trainer
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_dopt as dopt
 from lightning_dopt import LocalSteps, Simulation, plans
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.strategies.replica import pacer
+from tests.support.clock import VirtualTime
 from tests.support.trainer_tools import Regressor, Trace, on_ranks, regression, sgd, trainer
 
 H = 4
@@ -23,16 +25,17 @@ class Steady(Regressor):
 
     Args:
         rank: Gradient ``rank + 1`` in every element.
-        nap: Seconds per step.
+        nap: Seconds per step, on its ``clock``.
     """
 
     def __init__(self, rank: int, nap: float = 0.0) -> None:
         super().__init__()
         self.rank, self.nap, self.calls = rank, nap, 0
+        self.clock = VirtualTime()
 
     def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
         self.calls += 1
-        time.sleep(self.nap)
+        self.clock.sleep(self.nap)
         return sum((p.sum() for p in self.parameters()), torch.zeros(())) * (self.rank + 1.0)
 
 
@@ -80,17 +83,19 @@ def test_it_equals_the_simulation_with_the_same_pace() -> None:
 
 
 def test_the_pace_follows_the_measured_speed() -> None:
-    """The second rank needs six times as long per step, so from the second round on it takes one or two of eight."""
+    """The second rank needs six times as long per step, so from the second round on it takes one of eight."""
 
     def job(rank: int) -> int:
         module = Steady(rank, (0.01, 0.06)[rank])
+        pacer.time = module.clock
+        Ledger.stalled = lambda *_: None  # waits take no time on that clock
         strategy = paced(LocalSteps(8, dynamic=True), plans.local_sgd(8))
         trainer(strategy, max_steps=24).fit(module, regression(samples=256))
         return module.calls
 
     fast, slow = on_ranks(job)
     assert fast == 24
-    assert 8 + 2 <= slow <= 8 + 2 * 4, slow  # the first round is whole; a busy machine may slow the fast rank down
+    assert slow == 8 + 2  # the first round is whole
 
 
 def test_with_accumulation_whole_windows_are_left_out() -> None:

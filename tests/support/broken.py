@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import shutil
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -20,13 +19,8 @@ from torch import Tensor
 
 from lightning_dopt.strategies.base import strategy as base
 from lightning_dopt.strategies.processes.watch import Watch
+from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, quiet
-
-
-def free_port() -> int:
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return int(s.getsockname()[1])
 
 
 @dataclass

@@ -34,7 +34,7 @@ LAZY = (
 
 
 def skip_idle_work() -> None:
-    """Replace functions of torch and Lightning where they have no effect. ``FULL=1`` keeps them."""
+    """Replace functions of torch and Lightning where they have no effect. ``SHORTCUTS=0`` and ``FULL=1`` keep them."""
     metadata.entry_points = registry.entry_points = cache(metadata.entry_points)  # searched by each Trainer
     _move_metrics_if_needed()
     _record_if_profiled()
@@ -67,7 +67,20 @@ def _record_if_profiled() -> None:
 
 
 def warm_up() -> None:
-    """Import and run once what forked ranks would otherwise each do for the first time."""
+    """Import and run once what forked ranks would otherwise each do for the first time.
+
+    It only saves time. A fault in the package must fail the tests that find it, not the collection.
+    """
+    try:
+        _fit_once()
+    except Exception as error:
+        warnings.warn(f"the fit that warms up has failed, so tests take longer: {error!r}", stacklevel=2)
+    finally:
+        if dist.is_initialized():
+            dist.destroy_process_group()
+
+
+def _fit_once() -> None:
     for name in LAZY:
         with contextlib.suppress(ImportError):  # older versions of torch
             importlib.import_module(name)
@@ -78,4 +91,3 @@ def warm_up() -> None:
             saved = ModelCheckpoint(folder)
             trainer(strategy, 1, max_epochs=2, callbacks=[saved]).fit(Regressor(), regression(), regression())
             torch.load(saved.best_model_path, weights_only=True)
-        dist.destroy_process_group()
