@@ -12,17 +12,21 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Many containers set this. Each process of the tests would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Python compiles what it imports, which is a small part of these packages; compiling all takes as long as installing them.
+INSTALL := -m pip install -q --no-compile
+PYTEST := -m pytest -raR
+
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test pretrained check again lint bench gpu docs wheel oldest projects chaos clean
+.PHONY: install run test pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice projects chaos clean
 
 install: $(STAMP)
 
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install -q -c constraints.txt torch torchvision
-	$(BIN)/python -m pip install -q -c constraints.txt -e '.[recipes,finetune,report,test,lint]'
+	$(BIN)/python $(INSTALL) -c constraints.txt torch torchvision
+	$(BIN)/python $(INSTALL) -c constraints.txt -e '.[recipes,finetune,report,elastic,sites,diffusion,test,lint,docs]'
 	touch $(STAMP)
 
 run: $(STAMP)  ## train a small language model with slow_link and with DDP, side by side
@@ -32,19 +36,22 @@ run: $(STAMP)  ## train a small language model with slow_link and with DDP, side
 PARALLEL ?= -n 3 --dist loadfile
 
 test: $(STAMP)  ## the whole test suite, but for the tests that download a model
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "not pretrained" $(PARALLEL)
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
 
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m pretrained --ignore tests/recipes/test_main_job.py
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained --ignore tests/recipes/test_main_job.py
 
+files = $(foreach name,$(1),$(or $(wildcard tests/test_$(name).py tests/*/test_$(name).py),$(error no test_$(name).py)))
 # Tests that start no processes and take seconds.
-QUICK := $(foreach name,layers plan qsr outer later ledger places plain samples topology_static real_time_hub whole_files,$(wildcard tests/test_$(name).py tests/*/test_$(name).py))
+QUICK = $(call files,layers plan qsr outer later ledger places plain samples topology_static real_time_hub whole_files)
+# What depends most on the version of torch and Lightning, and on their inner workings: fits, checkpoints, messages, names.
+SLICE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets held_still releases)
 
 check: lint  ## linters, types, and tests that start no processes: about a minute
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -m "not slow and not trainer" $(PARALLEL) $(QUICK)
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q -m "not slow and not trainer" $(PARALLEL) $(QUICK)
 
-again: $(STAMP)  ## the tests that failed in the last run, one at a time
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest --last-failed --last-failed-no-failures none
+unpatched: $(STAMP)  ## a slice of the suite without the shortcuts of tests/support/startup.py
+	SHORTCUTS=0 OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q $(call files,trainer_strategies trainer_evaluation)
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
@@ -62,27 +69,42 @@ gpu: $(STAMP)  ## codecs, strategies, resumed runs and speed on one GPU; writes 
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)
 
 docs: $(STAMP)  ## the documentation as a site, in site/
-	$(BIN)/python -m pip install -q -c constraints.txt -e '.[docs]'
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
+packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
+
+# Only torch is shared with .venv, as links. All else comes from the wheel's requirements, so a missing one shows.
 wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's blocks and both fine-tuning jobs
 	rm -rf build dist .venv-wheel
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
-	.venv-wheel/bin/python -m pip install -q -c constraints.txt torch torchvision
-	.venv-wheel/bin/python -m pip install -q -c constraints.txt "$$(ls dist/*.whl)[finetune,test]"
+	find "$(call packages,$(abspath $(VENV)))" -maxdepth 1 \( -name torch -o -name 'torch-*' -o -name torchgen -o -name functorch \
+		-o -name 'torchvision*' -o -name 'triton*' -o -name 'nvidia*' \) -exec ln -s {} "$(call packages,.venv-wheel)" \;
+	.venv-wheel/bin/python $(INSTALL) -c constraints.txt "$$(ls dist/*.whl)[finetune]" \
+		pytest pytest-timeout pytest-rerunfailures scikit-learn
 	cp -r tests README.md pyproject.toml dist  # away from the sources, which would hide the wheel
-	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python -m pytest -q tests/docs/test_readme.py tests/recipes/test_main_job.py
+	cd dist && ../.venv-wheel/bin/dopt list > /dev/null
+	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py tests/recipes/test_main_job.py
 
-oldest: ## the suite on the oldest versions that pyproject.toml claims
-	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest
-	.venv-oldest/bin/python -m pip install -q -c constraints-oldest.txt -e '.[recipes,report,test]'
-	OMP_NUM_THREADS=1 .venv-oldest/bin/python -m pytest $(PARALLEL)
+OLDEST := .venv-oldest
+
+oldest-env: $(OLDEST)/.installed
+
+$(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
+	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
+	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,report,test]'
+	touch $@
+
+oldest: oldest-env  ## the suite on the oldest versions that pyproject.toml claims
+	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -m "not pretrained" $(PARALLEL)
+
+oldest-slice: oldest-env  ## a slice of it
+	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(SLICE)
 
 projects: $(STAMP)  ## train three public projects with DDP and with one changed line, in an environment of its own
 	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects
-	.venv-projects/bin/python -m pip install -q -c constraints.txt torch torchvision
-	.venv-projects/bin/python -m pip install -q -c constraints.txt -e . neuralforecast scvi-tools scanpy chemprop
+	.venv-projects/bin/python $(INSTALL) -c constraints.txt torch torchvision
+	.venv-projects/bin/python $(INSTALL) -c constraints.txt -e . neuralforecast scvi-tools scanpy chemprop
 	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects
 
 chaos: $(STAMP)  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
