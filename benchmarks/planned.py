@@ -1,237 +1,208 @@
-"""Does the planner choose the fastest method? Time to a loss of its choices and of six fixed methods, on two ranks.
+"""The planner's choice against five fixed methods, on both fine-tuning recipes with pretrained models and two ranks.
 
-``python -m benchmarks.planned --data FOLDER`` trains a byte GPT and a ConvNeXt on CIFAR-10 in three parts:
+``python -m benchmarks.planned --pictures FOLDER`` trains distilgpt2 with LoRA on the example chats, and ResNet-18 on the pictures
+in FOLDER, once with each method: losses, bytes and rounds do not depend on the link. Computing and encoding are processor time.
+The time over each link is that of the package's link clock, on which gradients do not travel during the backward pass. Methods
+that the planner chooses are trained, too. The time that counts is the one to DDP's final loss plus 3 %, with the mean that
+makes the model.
 
-1. ``--part choices`` lets ``strategy="planned"`` measure and choose behind each link of ``--links``.
-2. ``--part times`` measures the seconds per step of all methods there. Run both on a quiet machine. Of several runs with
-   the same ``--json`` file the fastest counts.
-3. ``--part losses`` measures the validation loss of every method by step. It does not depend on links.
+``--behind-links MBIT`` instead trains ``--methods``, such as ``planned ddp "slow_link()"``, behind real links of ``dopt slow``,
+and takes the wall time. Run that on a quiet machine.
 
-The time to a loss is the number of steps until then, times the seconds per step. The loss is the one that DDP has after three
-quarters of its steps.
-
-``--json FILE`` keeps what was measured. Losses that it holds are not measured again, and ``--part table`` only prints its tables.
-``PROGRAM`` takes ``-n N --mbit R --ms L -- COMMAND`` and starts each rank behind a link of that speed.
+Results are merged into ``--json``; what it holds is not trained again. ``python -m benchmarks.tables`` draws the docs' tables.
 """
 
 from __future__ import annotations
 
 import argparse
-import ast
 import json
-import logging
 import math
-import os
 import statistics
-import warnings
-from collections.abc import Iterator
-from dataclasses import dataclass
+import tempfile
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import lightning as L  # noqa: N812
-import torch
+from benchmarks.tables import RESULTS, Table
 
-import lightning_dopt as dopt
-from benchmarks.end_to_end import Losses, steps_to
-from benchmarks.ranks import add_link_tool, run_ranks
-from benchmarks.step_time import Timer
-from lightning_dopt import Plan, plans
-from recipes.llm import ByteGPT, TextFolder
-from recipes.vision import ImageData, TimmClassifier
+FILE = RESULTS / "planned.json"
+FIXED = ("ddp", "compressed_ddp()", "powersgd()", "slow_link(sync_every=8)", "lo_fi()")
+LINKS = (1000, 100, 20)
+TOLERANCES = (0.03, 0.01, 0.05)
+"""A method has arrived at this much above DDP's final loss. The first counts; the others show how much depends on it."""
+TITLES = {"llm": "distilgpt2, LoRA", "vision": "ResNet-18"}
+COMMAND = "python -m benchmarks.planned --pictures FOLDER"
+HARDWARE = "2 virtual cores of an AMD EPYC, shared with other jobs"
 
-RANKS = 2
-POINTS = 20
-"""How often the loss is measured."""
-DDP = "ddp"
-FIXED = {
-    DDP: None,
-    "compressed_ddp()": plans.compressed_ddp(),
-    "terngrad()": plans.terngrad(),
-    "diloco(12), int8": plans.diloco(12, 0.7, 0.5, codec="int8"),
-    "diloco(48), int8": plans.diloco(48, 0.7, 0.5, codec="int8"),
-    "streaming_diloco(8, 2, 3), e3m0": plans.streaming_diloco(8, 2, 3, 0.5, 0.7, 0.5, codec="e3m0"),
-}
-"""Methods that are compared with the planner's; ``None`` is Lightning's DDP."""
+Found = dict[str, Any]
 
 
-@dataclass(frozen=True)
-class Task:
-    """A model and its run."""
-
-    steps: int
-    lr: float
+# ---------------------------------------------------------------------- measure
 
 
-TASKS = {"text": Task(2000, 3e-3), "pictures": Task(1200, 1e-3)}
+def train(found: Found, recipe: str, call: str, args: argparse.Namespace) -> None:
+    """Train with a method, unless that has been done."""
+    from benchmarks import planned_runs
+
+    if call in found["runs"]:
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "found.json")
+        planned_runs.learn(recipe, call, args.steps, args.pictures, args.seed, file)
+        run = json.loads(file.read_text())
+    found["shapes"], found["buffers"] = run.pop("shapes"), run.pop("buffers")
+    found["runs"][call] = run
 
 
-def model_of(name: str) -> L.LightningModule:
-    """0.25 million parameters each."""
-    task = TASKS[name]
-    if name == "text":
-        return ByteGPT(n_layer=2, n_head=4, n_embd=96, context=64, lr=task.lr, warmup_steps=task.steps // 10)
-    return TimmClassifier(in_chans=3, lr=task.lr)
+def computing(found: Found) -> float:
+    """The processor time of a step without communication: one number for all methods, so that they differ by no noise."""
+    return float(statistics.median(found["runs"][call]["computing"] for call in FIXED))
 
 
-def data_of(name: str, folder: str) -> L.LightningDataModule:
-    if name == "text":
-        return TextFolder(context=64, batch_size=8, max_bytes=4_000_000, val_fraction=0.006)
-    return ImageData(dataset="cifar10", root=folder, batch_size=32)
+def chosen(found: Found, mbit: float) -> str:
+    """The planner's choice from the numbers that ``strategy="planned"`` measures."""
+    from lightning_dopt import Link
+    from lightning_dopt.planner import choose
+
+    speed = found["runs"]["ddp"]["copy_speed"]
+    return choose(
+        2, found["shapes"], found["steps"], Link(mbit), computing(found), pretrained=True, copy_speed=speed
+    ).best.name
 
 
-def plan_of(method: str) -> Plan | None:
-    """The plan of a fixed method, or of a call that the planner printed."""
-    if method in FIXED:
-        return FIXED[method]
-    call: Any = ast.parse(method, mode="eval").body
-    options = {option.arg: ast.literal_eval(option.value) for option in call.keywords}
-    return plans.published()[call.func.id](**options)
+def clock(found: Found, call: str, mbit: float) -> list[float]:
+    """The link clock at the end of runs of half and of all the steps, with the final mean."""
+    from benchmarks.planned_runs import parsed
+    from lightning_dopt import Link
+    from lightning_dopt.forecast import forecast
+    from lightning_dopt.planner.cost import plan_of
+
+    plan, step = plan_of(*parsed(call)), computing(found) + found["runs"][call]["encoding"]
+    runs = (forecast(plan, 2, found["shapes"], found["steps"] // k, Link(mbit), step, found["buffers"]) for k in (2, 1))
+    return [round(run.total_seconds, 2) for run in runs]
 
 
-# ---------------------------------------------------------------------- on each rank
+def behind_links(found: Found, recipe: str, args: argparse.Namespace) -> None:
+    """Time whole runs behind shaped links."""
+    from huggingface_hub import snapshot_download
+
+    from benchmarks.planned_runs import MODELS, RANKS
+    from benchmarks.ranks import run_ranks
+
+    snapshot_download(MODELS[recipe], allow_patterns=["*.json", "*.txt", "model.safetensors"])  # nodes cannot
+    for call in args.methods:
+        options = [recipe, call, str(args.steps), args.pictures, str(args.seed)]
+        result = run_ranks("benchmarks.planned_runs", options, RANKS, mbit=args.behind_links)
+        if result is None:
+            raise SystemExit(1)
+        found.setdefault("behind links", {})[f"{args.behind_links:g} {call}"] = result
 
 
-def fit(name: str, plan: Plan | None, folder: str, steps: int, measure: bool) -> tuple[list[tuple[int, float]], Timer]:
-    """Train; return the validation losses by step if asked for, and the times of the steps."""
-    L.seed_everything(0, verbose=False)
-    timer, losses = Timer(), Losses()
-    strategy: Any = "ddp" if plan is None else dopt.ReplicaStrategy(plan=plan)
-    world, local = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
-    validation = {"val_check_interval": steps // POINTS, "check_val_every_n_epoch": None} if measure else {}
-    trainer = L.Trainer(
-        accelerator="cpu", devices=local, num_nodes=world // local, strategy=strategy, max_steps=steps, logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0,
-        limit_val_batches=None if measure else 0, callbacks=[timer, losses], **validation,
-    )  # fmt: skip
-    trainer.fit(model_of(name), datamodule=data_of(name, folder))
-    return losses.found, timer
+# ---------------------------------------------------------------------- tables
 
 
-def choice(name: str, folder: str) -> str:
-    """The planner's method on these ranks: the fixed one that is the same, or its call."""
-    strategy = dopt.PlannedStrategy(steps=TASKS[name].steps)
-    trainer = L.Trainer(
-        accelerator="cpu", devices=int(os.environ["LOCAL_WORLD_SIZE"]), num_nodes=RANKS // int(os.environ["LOCAL_WORLD_SIZE"]),
-        strategy=strategy, max_steps=1, logger=False, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, limit_val_batches=0,
-    )  # fmt: skip
-    trainer.fit(model_of(name), datamodule=data_of(name, folder))
-    assert strategy.choice is not None
-    best = strategy.choice.best
-    return next((fixed for fixed, same in FIXED.items() if same == best.plan), best.name)
-
-
-def seconds_per_step(name: str, plan: Plan | None, folder: str) -> float:
-    """Median over rounds of at least 12 steps, without the first."""
-    period = max((round(1 / sync.when.rate) for sync in plan if sync.when.rate), default=1) if plan is not None else 1
-    period *= math.ceil(12 / period)
-    rounds = 5 if period < 40 else 3
-    _, timer = fit(name, plan, folder, (1 + rounds) * period, False)
-    return statistics.median(statistics.mean(timer.steps[k * period :][:period]) for k in range(1, rounds + 1))
-
-
-def worker(args: argparse.Namespace) -> None:
-    """One part of one task, for the given methods."""
-    torch.set_num_threads(1)
-    warnings.filterwarnings("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    environment = {k: os.environ[k] for k in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")}
-    name, found = args.tasks[0], {}
-    for method in args.methods:
-        os.environ.update(environment)  # Lightning removes these after a fit
-        if args.part == "choices":
-            found[method] = said = choice(name, args.data)
-        elif args.part == "losses":
-            found[method], _ = fit(name, plan_of(method), args.data, TASKS[name].steps, True)
-            said = f"loss {found[method][-1][1]:.4f}"
-        else:
-            found[method] = seconds_per_step(name, plan_of(method), args.data)
-            said = f"{1e3 * found[method]:.1f} ms per step"
-        if environment["RANK"] == "0":
-            print(f"  {method}: {said}", flush=True)
-    if environment["RANK"] == "0":
-        Path(args.json).write_text(json.dumps(found))
-
-
-# ---------------------------------------------------------------------- table
-
-
-def methods(found: dict[str, Any], links: list[float]) -> list[str]:
-    """The fixed methods, and the planner's for these links."""
-    return list(
-        dict.fromkeys([*FIXED, *(found["choices"][f"{mbit:g}"] for mbit in links if f"{mbit:g}" in found["choices"])])
+def steps_to(found: Found, call: str, tolerance: float) -> float:
+    """The steps until a method has DDP's final loss, on a straight line between two validations; infinite if it never does."""
+    goal = found["runs"]["ddp"]["losses"][-1][1] * (1 + tolerance)
+    losses = found["runs"][call]["losses"]
+    if losses[0][1] <= goal:
+        return float(losses[0][0])
+    crossings = (
+        a + (b - a) * (high - goal) / (high - low) for (a, high), (b, low) in pairwise(losses) if high > goal >= low
     )
+    return float(next(crossings, math.inf))
 
 
-def table(found: dict[str, Any], links: list[float]) -> str:
-    """Loss and time to a loss by method, with the planner's choice for each link marked, and how near it is to the best."""
-    losses, times, picks = found["losses"], found["times"], found["choices"]
-    goal = losses[DDP][3 * POINTS // 4 - 1][1]
-    steps = {method: steps_to(curve, goal) for method, curve in losses.items()}
-    rows = [["", "loss", f"steps to {goal:.3f}", *(f"{mbit:g} Mbit/s" for mbit in links)]]
-    for method in (method for method in methods(found, links) if method in losses):
-        needed = steps[method]
-        row = [method, f"{losses[method][-1][1]:.3f}", "never" if needed is None else f"{needed:.0f}"]
-        for mbit in links:
-            seconds = times.get(f"{mbit:g}", {}).get(method)
-            cell = "" if seconds is None else f"{1e3 * seconds:.0f} ms"
-            cell += "" if seconds is None or needed is None else f", {needed * seconds:.0f} s"
-            row.append(f"**{cell or 'chosen'}**" if picks.get(f"{mbit:g}") == method else cell)
-        rows.append(row)
-    last = ["planner / best fixed method", "", ""]
-    for mbit in links:
-        timed = times.get(f"{mbit:g}", {})
-        reached = {method: steps[method] * timed[method] for method in timed if steps.get(method) is not None}
-        best = min((reached[method] for method in FIXED if method in reached), default=None)
-        own = reached.get(picks.get(f"{mbit:g}"))
-        last.append(f"{own / best:.2f}" if best is not None and own is not None else "")
-    lines = ["| " + " | ".join(row) + " |" for row in [*rows, last]]
-    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
+def seconds_to(found: Found, call: str, mbit: int, tolerance: float) -> float:
+    """The time of a run that stops there."""
+    half, whole = found["links"][str(mbit)]["clock"][call]
+    middle = found["steps"] // 2
+    return float(half + (whole - half) * (steps_to(found, call, tolerance) - middle) / (found["steps"] - middle))
+
+
+def ratio(found: Found, mbit: int, tolerance: float) -> float:
+    """The time of the planner's choice, relative to that of the best fixed method."""
+    own = seconds_to(found, found["links"][str(mbit)]["choice"], mbit, tolerance)
+    return own / min(seconds_to(found, call, mbit, tolerance) for call in FIXED)
+
+
+def _written(value: float, form: str) -> str:
+    return format(value, form) if math.isfinite(value) else "never"
+
+
+def table(path: Path = FILE) -> Table:
+    """Loss and time by method and link, with the planner's choice in bold."""
+    rows: list[list[object]] = []
+    for recipe, found in json.loads(path.read_text()).items():
+        if "links" not in found:
+            continue
+        for call in dict.fromkeys([*FIXED, *found["runs"]]):
+            cells = []
+            for mbit in LINKS:
+                text = _written(seconds_to(found, call, mbit, TOLERANCES[0]), ".1f")
+                cells.append(f"**{text}**" if found["links"][str(mbit)]["choice"] == call else text)
+            run, steps = found["runs"][call], _written(steps_to(found, call, TOLERANCES[0]), ".0f")
+            rows.append([TITLES[recipe], f"`{call}`", f"{run['losses'][-1][1]:.3f}", steps, *cells])
+        for tolerance in TOLERANCES:
+            ratios = [_written(ratio(found, mbit, tolerance), ".2f") for mbit in LINKS]
+            rows.append([TITLES[recipe], f"planner / best fixed, goal +{100 * tolerance:.0f} %", None, None, *ratios])
+    columns = ["model", "method", "final loss", "steps to the goal", *(f"seconds at {mbit} Mbit/s" for mbit in LINKS)]
+    return Table(columns, rows, COMMAND, f"{HARDWARE}; processor times and the link clock", "one seed")
+
+
+def shaped_table(path: Path) -> Table:
+    """Whole runs behind shaped links."""
+    rows: list[list[object]] = []
+    for recipe, found in json.loads(path.read_text()).items():
+        for name, run in found.get("behind links", {}).items():
+            mbit, call = name.split(" ", 1)
+            method = f"`{call}`" + (f", chose `{run['choice']}`" if run["choice"] else "")
+            rows.append([TITLES[recipe], mbit, method, f"{run['loss']:.3f}", f"{run['seconds']:.0f}", run["load"]])
+    columns = ["model", "Mbit/s", "method", "final loss", "wall seconds", "load average"]
+    return Table(columns, rows, f"{COMMAND} --behind-links MBIT --methods planned", HARDWARE, "one run each")
 
 
 def main() -> None:
-    p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    p.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
-    p.add_argument("--part", choices=("all", "choices", "times", "losses", "table"), default="all")
-    p.add_argument("--data", default="data", help="folder with CIFAR-10, for pictures")
-    p.add_argument("--links", nargs="+", type=float, default=[1000.0, 100.0, 20.0], help="Mbit/s")
-    add_link_tool(p)
-    p.add_argument("--json", default="", metavar="FILE")
-    p.add_argument("--methods", nargs="+", help=argparse.SUPPRESS)  # on each rank
-    args = p.parse_args()
-    if args.methods:
-        worker(args)
-        return
-    kept = Path(args.json) if args.json else None
-    results: dict[str, Any] = json.loads(kept.read_text()) if kept and kept.exists() else {}
-    for name in args.tasks:
-        found = results.setdefault(name, {"choices": {}, "times": {}, "losses": {}})
-        for part, key, missing, mbit in _runs(args, found):
-            print(f"{name}, {part}, {key}", flush=True)
-            options = [f"--tasks={name}", f"--part={part}", f"--data={args.data}"]
-            tool = "" if part == "losses" else args.link_tool
-            new = run_ranks("benchmarks.planned", [*options, "--methods", *missing], RANKS, tool, mbit)
-            if new is None:
-                raise SystemExit(1)
-            if part == "times":
-                old = found["times"].setdefault(key, {})
-                new = {method: min(seconds, old.get(method, seconds)) for method, seconds in new.items()}
-            (found["times"][key] if part == "times" else found[part]).update(new)
-            if kept:
-                kept.write_text(json.dumps(results, indent=1) + "\n")
-        print(f"\n{name}\n\n{table(found, args.links)}\n", flush=True)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--recipes", nargs="+", choices=list(TITLES), default=list(TITLES))
+    parser.add_argument("--pictures", default="", metavar="FOLDER", help="with train/CLASS/ and val/CLASS/")
+    parser.add_argument("--steps", type=int, default=64, help="a multiple of 16")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--also", nargs="+", default=[], metavar="CALL", help="further methods, such as 'drive()'")
+    parser.add_argument("--behind-links", type=float, metavar="MBIT")
+    parser.add_argument("--methods", nargs="+", default=["planned", *FIXED], help="for --behind-links")
+    parser.add_argument("--json", type=Path, default=FILE, help="a new file trains everything")
+    args = parser.parse_args()
+    if "vision" in args.recipes and not args.pictures:
+        parser.error("the recipe vision needs --pictures FOLDER; or choose --recipes llm")
+    if args.steps < 16 or args.steps % 16:
+        parser.error(f"--steps {args.steps}: must be a multiple of 16, so that validations and rounds end with the run")
+    results: dict[str, Found] = json.loads(args.json.read_text()) if args.json.exists() else {}
 
+    def keep() -> None:
+        lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(found)}" for name, found in results.items())
+        args.json.write_text(f"{{\n{lines}\n}}\n")
 
-def _runs(args: argparse.Namespace, found: dict[str, Any]) -> Iterator[tuple[str, str, list[str], float]]:
-    """Part, what it is about, methods and link of each start of the ranks."""
-    if args.part in ("all", "choices"):
-        yield from (("choices", f"{mbit:g}", [f"{mbit:g}"], mbit) for mbit in args.links)
-    wanted = methods(found, args.links)
-    if args.part in ("all", "times"):
-        yield from (("times", f"{mbit:g}", wanted, mbit) for mbit in args.links)
-    if args.part in ("all", "losses"):
-        yield from (("losses", method, [method], 0.0) for method in wanted if method not in found["losses"])
+    for recipe in args.recipes:
+        found = results.setdefault(recipe, {"steps": args.steps, "seed": args.seed, "runs": {}})
+        if (found["steps"], found["seed"]) != (args.steps, args.seed):
+            parser.error(f"{args.json} holds runs with other --steps or --seed: give another --json")
+        if args.behind_links is not None:
+            behind_links(found, recipe, args)
+            keep()
+            continue
+        for call in (*FIXED, *args.also):
+            train(found, recipe, call, args)
+            keep()
+        choices = {mbit: chosen(found, mbit) for mbit in LINKS}
+        for call in choices.values():
+            train(found, recipe, call, args)
+        found["links"] = {
+            str(mbit): {"choice": choice, "clock": {call: clock(found, call, mbit) for call in found["runs"]}}
+            for mbit, choice in choices.items()
+        }
+        keep()
+    print((table if args.behind_links is None else shaped_table)(args.json).markdown())
 
 
 if __name__ == "__main__":

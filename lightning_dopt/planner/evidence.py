@@ -60,9 +60,10 @@ UPDATE = 12.0
 TRANSFER = Measured(0.91, 1.0, 1.09, "twenty random plans behind shaped links: `python -m benchmarks.forecasts`")
 """Measured time of waiting relative to its forecast."""
 
-ENCODING = {"ddp": 0.0, "compressed_ddp": 12.0, "terngrad": 16.0, "drive": 30.0, "powersgd": 16.0, "lo_fi": 0.0}
+ENCODING = {"ddp": 0.0, "compressed_ddp": 10.0, "terngrad": 23.0, "drive": 30.0, "powersgd": 13.0, "lo_fi": 0.0}
 ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0}
-"""Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round."""
+"""Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round.
+From the runs of ``python -m benchmarks.planned``; those of ``drive``, ``int8`` and ``sign`` are estimates."""
 
 ENCODING_SPEED = Measured(
     0.5, 1.0, 3.0, "`python -m benchmarks.compressors`: 1 to 124 million elements, with and without C"
@@ -98,23 +99,29 @@ GRADIENTS = {
     "drive": Loss(0.0, 0.02, 0.046),
     "powersgd": Loss(0.0, 0.11, 0.115),
 }
-"""Loss with compressed gradients: ``python -m benchmarks.end_to_end`` and ``benchmarks.equal_tokens``. Seeds differ by 0.25 %."""
+"""Loss with compressed gradients: ``python -m benchmarks.end_to_end``, ``benchmarks.equal_tokens``, and a byte GPT after
+2000 steps. Seeds differ by 0.25 %."""
 
-FINE_TUNING_GRADIENTS = GRADIENTS | {"powersgd": Loss(0.0, 0.03, 0.115)}
-"""The same from trained weights: ``python -m benchmarks.planned``."""
+FINE_TUNING_GRADIENTS = GRADIENTS | {
+    "terngrad": Loss(0.0, 0.05, 0.065),
+    "drive": Loss(0.0, 0.06, 0.115),
+    "powersgd": Loss(0.0, 0.036, 0.115),
+}
+"""The same from trained weights: ``python -m benchmarks.planned``. ``terngrad`` lost 6.5 % with LoRA, ``powersgd`` 3.6 % with
+ResNet-18. ``drive`` was not measured; it is taken to lose more than ``terngrad``, as it does from random weights."""
 
 FINE_TUNING = {
     "slow_link": Measured(
-        0.0, 0.06, 0.3, "at twice DDP's learning rate: -2.1 and +0.7 % with 8 rounds, below DDP with 12 and 15"
+        0.0, 0.02, 0.06, "at twice DDP's learning rate: -2.1 to +0.9 % with 4 and 8 rounds, less with more"
     ),
     "diloco": Measured(
-        0.0, 0.3, 1.5, "not measured from trained weights: the likely values of PER_ROUND for pictures and text"
+        0.0, 0.3, 1.5, "not measured from trained weights: the likely PER_ROUND of pictures and of text"
     ),
     "lo_fi": Measured(
         0.0, 0.06, 0.092, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
     ),
 }
-"""Loss from trained weights for a round as long as the run."""
+"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned`` and ``benchmarks.finetune``."""
 
 _DATA_PARALLEL = 18.129, -0.0953
 _DILOCO = {2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -163,7 +170,7 @@ def local_steps(
     What arrives late costs its lateness relative to the length of the run; a part that depends on world size and model does not
     shrink in longer runs.
     Models of pictures lose a fifth of that or nothing: a ConvNeXt on CIFAR-10 ended 2.1 % below to 0.3 % above DDP with rounds
-    of 8 to 48 steps (``python -m benchmarks.planned``, ``benchmarks.end_to_end``), and larger ones do as well with 8 to 16 steps
+    of 8 to 48 steps (``python -m benchmarks.end_to_end``, and 1200 steps), and larger ones do as well with 8 to 16 steps
     (arXiv 1808.07217).
 
     Args:
