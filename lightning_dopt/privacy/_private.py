@@ -22,6 +22,11 @@ def optimization(trainer: Any) -> Any:
     return trainer.fit_loop.epoch_loop.automatic_optimization
 
 
+def new_training_loader(trainer: Any) -> Any:
+    """What ``train_dataloader`` returns, or what was passed to ``fit``."""
+    return trainer.fit_loop._data_source.dataloader()
+
+
 def logged_names(trainer: Any, validation: bool) -> set[str]:
     """The names that training or validation has logged in this fit, as monitors spell them."""
     loop = trainer.fit_loop.epoch_loop

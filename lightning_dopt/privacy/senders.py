@@ -13,9 +13,10 @@ from typing import Any
 import torch.distributed as dist
 from torchmetrics import Metric
 
-from lightning_dopt.lightning import Trainer
+from lightning_dopt.lightning import CombinedLoader, Trainer
 from lightning_dopt.privacy import _private
 from lightning_dopt.privacy.patches import Patches
+from lightning_dopt.privacy.sampling import Sampling
 
 _LIGHTNING = r"(lightning\.pytorch|pytorch_lightning|lightning\.fabric|lightning_fabric)"
 _ALLOWED = re.compile(
@@ -33,7 +34,9 @@ _CARRIERS = re.compile(
 _LIBRARIES = re.compile(rf"({_LIGHTNING}|lightning_dopt)\.")
 _COLLECTIVES = re.compile(r"_?(all_?(reduce|gather|to_?all)|broadcast|reduce|gather|scatter|i?send|batch_isend)")
 _OF_STRATEGIES = ("reduce", "all_gather", "broadcast", "gather", "reduce_boolean_decision")
-_PUBLIC_VALUES = re.compile(r"(comm|privacy|consensus|health|batch|lowrank)/|(step|global_step|epoch)(_step|_epoch)?$")
+_PUBLIC_VALUES = re.compile(
+    r"comm/|(privacy/(nominal_)?epsilon|consensus/distance|step|global_step|epoch)(_step|_epoch)?$"
+)
 """Logged values that no sample affects, except through private gradients."""
 
 
@@ -56,6 +59,7 @@ class Senders:
         """Whether validation reads samples that are protected."""
         self._thread = threading.get_ident()
         self._allowed = False  # within a message that has passed
+        self._overlaps: bool | None = None
         self._trained_metrics: set[int] = set()
         self._updates: dict[int, int] = {}
         self._warned: set[str] = set()
@@ -105,11 +109,20 @@ class Senders:
     def _check(self, sender: FrameType) -> None:
         module = sender.f_globals.get("__name__", "")
         name = f"{module}.{sender.f_code.co_name}"
-        if self.closed and not _ALLOWED.match(module) and not self.is_public(name):
+        if _ALLOWED.match(module) or self.is_public(name):
+            return
+        if self.closed or (self.trainer.sanity_checking and self._checks_training_samples()):
             raise ValueError(
                 f"DifferentialPrivacy: {name} sends something to other ranks without noise; if it depends on no sample, "
                 f"pass public=[{name!r}]"
             )
+
+    def _checks_training_samples(self) -> bool:
+        """Whether the sanity check reads training samples. Lightning has no training loader yet, so this makes one."""
+        if self._overlaps is None:
+            sampling = Sampling(CombinedLoader(_private.new_training_loader(self.trainer)).flattened)
+            self._overlaps = sampling.overlaps(CombinedLoader(self.trainer.val_dataloaders).flattened)
+        return self._overlaps
 
     def _sync_metric(self, sync: Callable[..., Any], metric: Metric, *args: Any, **kwargs: Any) -> Any:
         wanted = kwargs.get("should_sync", True)

@@ -33,8 +33,15 @@ class Weights:
         return self._seal is not None
 
     def seal(self) -> None:
-        """Note the parameters, before code runs that has samples."""
+        """Note the parameters, before code runs that has samples.
+
+        Raises:
+            ValueError: one has no value yet.
+        """
         named = {name: p for name, p in self.module.named_parameters() if not self.is_public(name)}
+        lazy = [name for name, p in named.items() if isinstance(p, nn.UninitializedParameter)]
+        if lazy:
+            raise ValueError(f"DifferentialPrivacy: the parameter {lazy[0]!r} is lazy; run a forward pass before fit")
         sums = [checksum(p) for p in named.values()]
         self._seal = list(named), torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []
 

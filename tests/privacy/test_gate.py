@@ -253,6 +253,7 @@ REFUSED = {
     "LocalLearning works on the samples": lambda: {"savers": [LocalLearning(cuts=2)]},
     "GradientReport works on the samples": lambda: {"savers": [GradientReport()]},
     "not ZerothOrderStrategy": lambda: {"strategy": dopt.ZerothOrderStrategy()},
+    "'net.weight' is lazy": lambda: {"module": Regressor(lambda: nn.LazyLinear(1))},
     "two passes on one batch": lambda: {"module": Regressor(optimizer=torch.optim.LBFGS)},
     "each batch of a PoissonSampler is a step": lambda: {
         "data": poisson(),
@@ -362,6 +363,11 @@ class Logs(Regressor):
         self.log_dict({"train metric": self.trained.compute(), "val metric": self.validated.compute()})
 
 
+class Gathers(Regressor):
+    def validation_step(self, batch: Any, batch_idx: int) -> None:
+        self.all_gather(batch[0])
+
+
 class Clamps(Regressor):
     def on_train_epoch_start(self) -> None:
         self.net[0].weight.data.clamp_(-0.3, 0.3)
@@ -405,6 +411,12 @@ def test_messages_of_two_ranks(tmp_path: Any) -> None:
                 fit("ddp", with_hook("on_train_epoch_end" if name == "torch" else "on_train_batch_end", send))
         with pytest.raises(ValueError, match="ModelCheckpoint follows 'val'"):
             fit("ddp", Logs(), SAME, [ModelCheckpoint(tmp_path, monitor="val")])
+        checking = {"max_steps": 1, "num_sanity_val_steps": 1, "limit_val_batches": 1, "val_check_interval": 1}
+        trainer("ddp", callbacks=[private()], **checking).fit(Gathers(), SAME, regression(seed=1))
+        fitted = trainer("ddp", callbacks=[private()], **checking)
+        with pytest.raises(ValueError, match="validation_step sends something"):
+            fitted.fit(Gathers(), SAME, SAME)
+        assert fitted.global_step == 0
         assert vars(dist.ProcessGroup).keys() == methods.keys()
         assert all(vars(dist.ProcessGroup)[name] is method for name, method in methods.items())
 
