@@ -20,10 +20,11 @@ from lightning_dopt.forecast import forecast
 from lightning_dopt.optim import FrozenScaling
 
 RANKS, STEPS = 4, 6
-SHAPES = {f"layers.{k}.{name}": shape for k in range(16) for name, shape in (("weight", (512, 512)), ("bias", (512,)))}
-COPY = 4 * 16 * 513 * 512
+SHAPES = {f"layers.{k}.{name}": shape for k in range(8) for name, shape in (("weight", (512, 512)), ("bias", (512,)))}
+COPY = 4 * 8 * 513 * 512
+START = {name: 0.03 * torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in SHAPES.items()}
 BUCKET_MB = 1.1
-"""A sixteenth of the model, as 25 MB are of 100 million parameters."""
+"""One layer."""
 SHORT = {"sync_every": 2, "overlap": 1, "fragments": 2, "local_steps": 2}
 """Options that bring two rounds into the run."""
 
@@ -44,10 +45,9 @@ def methods() -> Iterator[tuple[str, dopt.Plan]]:
 
 def _peak(plan: dopt.Plan, world: dopt.ProcessGroupWorld) -> float:
     """The most bytes of tensors beyond weights, gradients and inner optimizer in a run, in copies of the weights."""
+    generator = torch.Generator().manual_seed(world.rank)
     with Allocations() as counted:
-        weights = {
-            name: torch.randn(shape, generator=torch.manual_seed(0)).mul_(0.03) for name, shape in SHAPES.items()
-        }
+        weights = {name: START[name].clone() for name, shape in SHAPES.items()}
         tensors = [tensor.requires_grad_() for tensor in weights.values()]
         states = {sync.what.key for sync in plan if sync.what.slot == "optimizer"}
         optimizer: Any = torch.optim.SGD(tensors, lr=1e-3, momentum=0.5 if "momentum_buffer" in states else 0.0)
@@ -60,7 +60,7 @@ def _peak(plan: dopt.Plan, world: dopt.ProcessGroupWorld) -> float:
 
         def backward() -> None:
             optimizer.zero_grad()
-            x = torch.randn(4, 512, generator=torch.manual_seed(world.rank + RANKS * engine.step))
+            x = torch.randn(4, 512, generator=generator)
             for weight, bias in zip(tensors[::2], tensors[1::2], strict=True):
                 x = x + torch.nn.functional.linear(x, weight, bias).tanh()
             x.square().mean().backward()

@@ -43,7 +43,7 @@ class GradientRunner:
         adopts: bool = False,
     ) -> None:
         self.guarded, self.undo = guarded, undo
-        self._adopts = adopts and len(copies) > 1
+        self.adopts = adopts and len(copies) > 1
         self._copied: list[int] = []
         self._collecting: list[set[str]] | None = None
         self.nonfinite = FINITE
@@ -100,7 +100,7 @@ class GradientRunner:
 
     def collect(self) -> None:
         """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
-        if self._adopts:
+        if self.adopts:
             self._collecting = self._hooked()
 
     def _hooked(self) -> list[set[str]]:
@@ -113,7 +113,7 @@ class GradientRunner:
 
     def _gather(self, bucket: int) -> None:
         self.copies[bucket].gather()
-        if self._adopts:
+        if self.adopts:
             self._copied.append(bucket)
 
     def _adopt(self) -> None:

@@ -74,7 +74,7 @@ class LaneRunner:
         return None if self.outer is None else self.outer.optimizer
 
     @property
-    def _copies_live(self) -> bool:
+    def copies_live(self) -> bool:
         """Whether the live tensors are needed as they were when a message was sent."""
         return self.sync.apply.merge.needs_sent or any(correction.reads_sent for correction in self.corrections)
 
@@ -106,7 +106,7 @@ class LaneRunner:
         if self.in_place:
             return True
         same_dtype = self.lane.live.dtype == self.lane.message_dtype
-        if not (channel.overwrites and self._at_rest and same_dtype) or self._copies_live or channel.checksum:
+        if not (channel.overwrites and self._at_rest and same_dtype) or self.copies_live or channel.checksum:
             return False
         if sync.signal == "delta":
             return not (self.corrections or world.continues or world.leave_out is not None)
@@ -137,7 +137,7 @@ class LaneRunner:
         message, sent = self._message(buffers), None
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
-        if self._copies_live:
+        if self.copies_live:
             same = live.dtype == self.lane.message_dtype
             sent = channel.buffers.take(buffers).copy_(live) if same else live.clone()
         topology, world = self.sync.topology, channel.world
@@ -208,13 +208,15 @@ class LaneRunner:
         fresh = self.flights[-1]
         if share:
             self.channel.join()  # its own part is looked at before it has arrived
-        result = torch.zeros(self.lane.numel, dtype=self.lane.message_dtype, device=self.lane.live.device)
         if len(self.flights) == 2:
             old = self.flights.pop(0)
-            result.add_((yield from old.finish()))
+            result = yield from old.finish()
+            result = result if self._owns_results else result.clone()
             if share:
                 assert old.own is not None
                 result.sub_(old.own, alpha=share)
+        else:
+            result = torch.zeros(self.lane.numel, dtype=self.lane.message_dtype, device=self.lane.live.device)
         if share:
             assert fresh.own is not None
             result.add_(fresh.own, alpha=share)

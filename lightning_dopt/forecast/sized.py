@@ -22,6 +22,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.forecast.in_flight import LONG_RUN, in_flight
 from lightning_dopt.forecast.world import AllRanks
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatGradients, Lane
@@ -29,7 +30,6 @@ from lightning_dopt.transport import busiest, may_relay, sums
 
 META = torch.device("meta")
 _DONE = torch.empty(0)
-_LONG_RUN = 1 << 62  # a round in which no compressor changes any more
 
 
 class SizedLane(LaneRunner):
@@ -117,20 +117,14 @@ class SizedLane(LaneRunner):
 
     def memory(self) -> dict[str, int]:
         """Bytes that this lane stores, by purpose."""
-        channel = self.channel.at(_LONG_RUN)
+        channel = self.channel.at(LONG_RUN)
         if channel.sums:
             _summands(channel)  # its warm starts
-        used = {
+        return {
             "anchors": _size(self.anchor),
             "outer optimizer": self._outer_state(),
             "codec memory": _size(self.channel.tensors()) + self._neighbor_copies(),
         }
-        copies = 0 if self.in_place else 1  # the message itself
-        copies += self.sync.apply.merge.needs_sent or bool(self.corrections)
-        copies += self.sync.apply.needs_own
-        flights = 2 if self.sync.apply.at_next_send else 1
-        used["in flight"] = flights * copies * self.lane.numel * self.lane.message_dtype.itemsize
-        return used
 
     def transports(self) -> dict[str, int]:
         """Bytes of one exchange by transport, with the one in use first; between sites, if there are any."""
@@ -243,7 +237,8 @@ class SizedEngine(Engine):
         )
         self._bound, self.corrections = self.corrections, []  # they send no bytes
         self.half.corrections = []
-        self._copies = sum(sum(map(_size, copy.views)) for gradient in self.gradients[0] for copy in gradient.copies)
+        once = all(correction.passes == 1 for correction in self._bound)
+        self._copies = sum(_gradient_copy(gradient, once) for gradient in self.gradients[0])
         for gradient in self.gradients[0]:
             gradient.copies = [_NoCopy(self.parameters, copy.lane) for copy in gradient.copies]
 
@@ -301,6 +296,7 @@ class SizedEngine(Engine):
         for lane in self.lanes:
             for purpose, nbytes in lane.memory().items():
                 used[purpose] = used.get(purpose, 0) + nbytes
+        used["in flight"] = in_flight(self.all_runners)
         early = [g.runner for g in self.gradients[0]] if self.half.on_nonfinite == "skip" and not self._bound else []
         used["kept for undo"] = sum(
             sum(_size(state) for state in lane.channel.state.kinds().values())
@@ -309,6 +305,12 @@ class SizedEngine(Engine):
             if lane.channel.checksum or runner in early
         )
         return {purpose: nbytes for purpose, nbytes in used.items() if nbytes}
+
+
+def _gradient_copy(gradient: GradientRunner, one_pass: bool) -> int:
+    """Bytes of the buckets next to the gradients: only the largest, if gradients move into them during backward."""
+    sizes = [sum(map(_size, copy.views)) for copy in gradient.copies]
+    return max(sizes) if gradient.adopts and one_pass else sum(sizes)
 
 
 def _lanes(runner: SyncRunner) -> list[SizedLane]:

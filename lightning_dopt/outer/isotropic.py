@@ -55,7 +55,7 @@ class _IsotropicSGD(torch.optim.SGD):
         for group in self.param_groups:
             for p in group["params"]:
                 if p.grad is not None and p.dim() == 2 and min(p.shape) > 1:
-                    p.grad = with_equal_singular_values(p.grad)
+                    p.grad.copy_(with_equal_singular_values(p.grad))
         return super().step(closure)
 
 
