@@ -1,0 +1,94 @@
+"""``python -m benchmarks.scale PART``: memory, checkpoints and time at a real model's size, with DDP in the same run. Needs Linux.
+
+cost        resident memory, processor time and checkpoints; --size 100 takes 9 GB and about a minute for each method
+background  how long training waits for a save with AsyncCheckpointIO
+device      counted bytes on an accelerator, with and without offload
+forecasts   the memory that `dopt describe` forecasts for each named method, and the counted peak
+loss        the loss of a small GPT with state in bfloat16 or divided inside sites
+frontier    whole runs of four ranks behind 1 Mbit/s, from the start to the exported model
+
+Results are merged into docs/results/scale.json, from which `python -m benchmarks.tables` draws the tables.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from benchmarks import whole_runs
+from benchmarks.scale.forks import Result
+from benchmarks.scale.report import RESULTS
+
+Results = Iterator[tuple[str, Result]]
+
+
+def cost(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.cost import METHODS, measure
+
+    for method in args.methods or METHODS:
+        yield f"{args.size}/{method}", measure(method, args.size, saves=not args.no_saves)
+
+
+def background(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.cost import measure
+
+    for method in args.methods or ("ddp", "mean", "diloco_int8"):
+        yield f"{args.size}/{method}", measure(method, args.size, background=True)
+
+
+def device(args: argparse.Namespace) -> Results:
+    from benchmarks.gpu.ranks import Ranks
+    from benchmarks.scale.device import METHODS, measure
+
+    pretended = ["tests.support.pretended_gpu"] if args.accelerator == "far" else []
+    with closing(Ranks(*pretended, measure.__module__)) as ranks:
+        for method in args.methods or METHODS:
+            found: Result = {"size": args.size, "accelerator": args.accelerator}
+            for offload in (False,) if method in ("none", "mean") else (False, True):
+                both = ranks.run(measure, 2, args.accelerator, method, args.size, offload, timeout=900)
+                found |= {name + "_offload" * offload: max(rank[name] for rank in both) for name in both[0]}
+            yield method, found
+
+
+def forecasts(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.forecasts import measure
+
+    yield from measure(args.methods).items()
+
+
+def loss(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.loss import METHODS, measure
+
+    for method in args.methods or METHODS:
+        yield method, measure(method)
+
+
+def frontier(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.frontier import METHODS, measure
+
+    for method in args.methods or METHODS:
+        yield method, measure(method, args.steps)
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (cost, background, device, forecasts, loss, frontier)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=list(parts))
+    parser.add_argument("--methods", nargs="+", help="by default all of the part")
+    parser.add_argument("--size", default="10", help="millions of parameters, or 'small' for 2,000 small tensors")
+    parser.add_argument("--no-saves", action="store_true", help="cost: leave out saving and resuming")
+    parser.add_argument("--accelerator", default="far", help="device: 'cuda' needs two GPUs; 'far' is pretended")
+    parser.add_argument("--steps", type=int, default=400, help="frontier: optimizer steps")
+    parser.add_argument("--json", type=Path, default=RESULTS, help="another file of results")
+    args = parser.parse_args()
+    for name, result in parts[args.part](args):
+        rounded = {key: round(value, 4) if isinstance(value, float) else value for key, value in result.items()}
+        whole_runs.keep(args.json, {f"{args.part}/{name}": rounded | {"load": round(os.getloadavg()[0], 1)}})
+        print(name, rounded, flush=True)
+
+
+if __name__ == "__main__":
+    main()
