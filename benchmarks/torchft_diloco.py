@@ -32,6 +32,7 @@ def train(
     loss: Any,
     steps: int,
     sync_every: int,
+    momentum: float = 0.9,
 ) -> list[float]:
     """Train with ``torchft.local_sgd.DiLoCo`` for so many steps; every rank is a replica group of one process.
 
@@ -42,6 +43,7 @@ def train(
         loss: ``loss(model, batch)``.
         steps: How many steps.
         sync_every: Steps per round.
+        momentum: Of the outer optimizer.
 
     Returns:
         Seconds of each step.
@@ -55,7 +57,7 @@ def train(
     if rank == 0:
         lighthouse = LighthouseServer(bind=f"[::]:{LIGHTHOUSE_PORT}", min_replicas=n, join_timeout_ms=60_000)
     store = dist.TCPStore(_own_address(), 0, is_master=True, wait_for_workers=False)
-    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
+    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=momentum, nesterov=True)
     manager = Manager(
         pg=ProcessGroupGloo(timeout=PATIENCE), min_replica_size=n, use_async_quorum=False, rank=0, world_size=1,
         load_state_dict=lambda state: None, state_dict=dict, replica_id=f"rank{rank}", timeout=PATIENCE,

@@ -139,6 +139,8 @@ class Plan(Part):
             Arithmetic stays in float32, as do anchors and other memories.
         shard_outer: Whether the ranks of a site divide the state of outer optimizers among them, as in ``diloco(within=8)``.
             Each steps its share of the anchor, and one more all-gather inside the site joins the shares. Results are the same.
+        last_round: Whether training ends with one more round for the steps that have not been sent, after which all replicas
+            take the anchor. The final model then costs the bytes of a round with its codec, instead of a mean in float32.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.
@@ -146,6 +148,7 @@ class Plan(Part):
 
     state_dtype: StateDtype = "float32"  # also for pickles without them
     shard_outer: bool = False
+    last_round: bool = False
 
     def __init__(
         self,
@@ -158,6 +161,7 @@ class Plan(Part):
         *,
         state_dtype: StateDtype = "float32",
         shard_outer: bool = False,
+        last_round: bool = False,
     ) -> None:
         self.corrections = [_typed("corrections", c, Correction, "Plan") for c in corrections]
         self.syncs = [_remembering(_typed("syncs", s, Sync, "Plan"), self.corrections) for s in syncs]
@@ -176,6 +180,8 @@ class Plan(Part):
         check_choice("Plan", "state_dtype", state_dtype, get_args(StateDtype))
         self.state_dtype, self.shard_outer = state_dtype, check_flag("Plan", "shard_outer", shard_outer)
         _check_storage(self)
+        self.last_round = check_flag("Plan", "last_round", last_round)
+        _check_last_round(self)
         for correction in self.corrections:
             if correction.directs:
                 _check_directing(self.syncs, correction)
@@ -200,13 +206,16 @@ class Plan(Part):
         compare = self.compare_every if compare_every is None else compare_every
         return self._with(checksum=checksum, on_nonfinite=on_nonfinite, compare_every=compare)
 
-    def storing(self, *, state_dtype: StateDtype | None = None, shard_outer: bool | None = None) -> Plan:
-        """Return the same plan with less memory for its state: ``plans.slow_link().storing(state_dtype="bfloat16")``.
+    def with_options(
+        self, *, state_dtype: StateDtype | None = None, shard_outer: bool | None = None, last_round: bool | None = None
+    ) -> Plan:
+        """Return the same plan with other options, as in ``plans.diloco().with_options(last_round=True)``.
 
         ``None`` keeps an option as it is.
         """
-        options = {"state_dtype": state_dtype, "shard_outer": shard_outer}
-        return self._with(**{name: value for name, value in options.items() if value is not None})
+        options = {"state_dtype": state_dtype, "shard_outer": shard_outer, "last_round": last_round}
+        changes = {name: value for name, value in options.items() if value not in (None, getattr(self, name))}
+        return self._with(**changes) if changes else self
 
     def _with(self, **changes: Any) -> Plan:
         names = [parameter.name for parameter in Plan._parameters()]
@@ -325,6 +334,17 @@ def _check_storage(plan: Plan) -> None:
         raise ValueError(
             "Plan(shard_outer=True): needs sites with equal anchors, an elementwise outer optimizer and no corrections, as in "
             "diloco(within=8) or slow_link(within=8)"
+        )
+
+
+def _check_last_round(plan: Plan) -> None:
+    """Refuse ``last_round`` unless all ranks have the same anchors after a round."""
+    syncs = [sync for sync in plan if sync.what.slot == "parameters"]
+    shared = all(sync.signal == "delta" and sync.topology.complete and not sync.when.at_end for sync in syncs)
+    in_order = all(sync.apply.order == "atc" and not sync.apply.at_next_send for sync in syncs)
+    if plan.last_round and not (syncs and shared and in_order and not plan.corrections):
+        raise ValueError(
+            "Plan(last_round=True): needs rounds that send changes to all ranks and no corrections, as in diloco or slow_link"
         )
 
 

@@ -28,7 +28,7 @@ PLANS: dict[str, Callable[[], dopt.Plan]] = {
     "powersgd": plans.powersgd,
     "diloco": lambda: plans.diloco(ROUND),
     "diloco_int8": lambda: plans.diloco(ROUND, codec=dopt.Int8()),
-    "diloco_int8_bf16": lambda: plans.diloco(ROUND, codec=dopt.Int8()).storing(state_dtype="bfloat16"),
+    "diloco_int8_bf16": lambda: plans.diloco(ROUND, codec=dopt.Int8()).with_options(state_dtype="bfloat16"),
     "streaming": lambda: plans.slow_link(ROUND),
     "sparseloco": lambda: plans.sparseloco(ROUND),
     "isoloco": lambda: plans.isoloco(ROUND),

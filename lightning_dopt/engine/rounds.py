@@ -58,6 +58,19 @@ class Rounds:
         if drifts and at_once:
             yield from self.drift.anchors(runner, step)
 
+    def close(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """End a sync of changes: send the steps since its last round, then give all replicas the anchor."""
+        sent = any(lane.flights and lane.flights[-1].step == step for lane in runner.lanes)
+        sent = sent or (not runner.sync.apply.delay and all(lane.last_step == step for lane in runner.lanes))
+        for lane in runner.lanes:
+            yield from lane.drain()
+        if step and runner.lanes and not sent:
+            yield from self.run(runner, step)
+        for lane in runner.lanes:
+            yield from lane.drain()
+            assert lane.anchor is not None
+            lane.lane.live.copy_(lane.anchor)
+
     def send(self, runner: SyncRunner, step: int) -> None:
         """Start a round.
 

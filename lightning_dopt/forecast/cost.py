@@ -10,7 +10,7 @@ import torch
 from lightning_dopt._checks import check_int
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, one_per_rank
-from lightning_dopt.forecast.means import Means, changed_at_end, differing
+from lightning_dopt.forecast.means import Means, changed_at_end, closed, differing
 from lightning_dopt.forecast.sized import META, SizedEngine
 from lightning_dopt.forecast.world import AllRanks
 from lightning_dopt.plan import Plan
@@ -140,7 +140,7 @@ def forecast(
     before = [rank.ledger.bytes for rank in world.ranks]
     not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean
     world.run(engine.finish())
-    means.add(differing(engine, rounds) & not_averaged)
+    means.add((differing(engine, rounds) & not_averaged) - closed(engine))
     ranks = world.ranks if len(world.ranks) == n else world.ranks * n
     return Forecast(
         n=n,

@@ -40,6 +40,12 @@ def changed_at_end(engine: Engine) -> set[str]:
     return {name for r in runners if r.sync.what.slot == "parameters" for name in selected(r.sync, engine.parameters)}
 
 
+def closed(engine: Engine) -> set[str]:
+    """Return the parameters that a last round makes equal on all ranks."""
+    syncs = [sync for sync in engine.plan if engine.plan.last_round and sync.what.slot == "parameters"]
+    return {name for sync in syncs for name in selected(sync, engine.parameters)}
+
+
 class Means:
     """Adds up the bytes per rank and the time of means, over the slowest of some links."""
 

@@ -104,6 +104,7 @@ class SizedLane(LaneRunner):
         """See :meth:`LaneRunner.apply`."""
         if not self.sync.apply.at_next_send or len(self.flights) == 2:
             yield from self._finish()
+        self.last_step = step
 
     def _finish(self) -> Comm[None]:
         yield from self.flights.pop(0).finish()

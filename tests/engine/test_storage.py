@@ -8,6 +8,7 @@ import torch
 from benchmarks.scale.allocations import Allocations
 from lightning_dopt import EF21, ErrorFeedback, Gradients, Int8, LowRank, Plan, Simulation, Sync, TopK, plans
 from lightning_dopt.engine import channel, outer_step, storage
+from lightning_dopt.forecast import forecast
 from lightning_dopt.strategies.resume.copies import copied
 
 SHAPES = {"a": (40, 30), "b": (7,), "c": (30, 20)}
@@ -53,8 +54,8 @@ def resumed(plan, first, steps):
     "plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=["diloco", "slow_link"]
 )
 def test_a_divided_outer_state_gives_the_same_weights_in_half_the_memory(plan):
-    whole, divided = simulation(plan).run(9).finish(), simulation(plan.storing(shard_outer=True)).run(8)
-    assert torch.equal(weights(resumed(plan.storing(shard_outer=True), divided, 1)), weights(whole))
+    whole, divided = simulation(plan).run(9).finish(), simulation(plan.with_options(shard_outer=True)).run(8)
+    assert torch.equal(weights(resumed(plan.with_options(shard_outer=True), divided, 1)), weights(whole))
     assert outer_bytes(divided.engines[0]) + outer_bytes(divided.engines[1]) == outer_bytes(whole.engines[0])
     assert outer_bytes(divided.engines[0]) <= outer_bytes(whole.engines[0]) / 2 + 4
 
@@ -70,7 +71,7 @@ NARROW = [
 
 @pytest.mark.parametrize("plan", NARROW)
 def test_bfloat16_state_is_the_float32_state_rounded_after_each_round(plan):
-    narrow, rounded = simulation(plan.storing(state_dtype="bfloat16")).run(4), simulation(plan)
+    narrow, rounded = simulation(plan.with_options(state_dtype="bfloat16")).run(4), simulation(plan)
     for _ in range(9):
         rounded.run(1)
         for lane in (lane for e in rounded.engines for runner in e.all_runners for lane in runner.lanes):
@@ -86,17 +87,17 @@ def test_bfloat16_state_is_the_float32_state_rounded_after_each_round(plan):
     assert lane.optimizer is None or all(
         t.dtype == torch.bfloat16 for s in lane.optimizer.state.values() for t in s.values()
     )
-    again = resumed(plan.storing(state_dtype="bfloat16"), narrow, 5)
+    again = resumed(plan.with_options(state_dtype="bfloat16"), narrow, 5)
     assert torch.equal(weights(again), weights(rounded.finish()))
     assert not torch.equal(weights(again), weights(simulation(plan).run(9).finish()))
 
 
 def test_options_without_an_effect_are_refused_and_checks_keep_them():
     with pytest.raises(ValueError, match=r"^Plan\(state_dtype='bfloat16'\): this plan has no ErrorFeedback"):
-        plans.compressed_ddp(EF21(Int8())).storing(state_dtype="bfloat16")
+        plans.compressed_ddp(EF21(Int8())).with_options(state_dtype="bfloat16")
     with pytest.raises(ValueError, match=r"^Plan\(shard_outer=True\): needs sites"):
-        plans.diloco().storing(shard_outer=True)
-    assert plans.diloco().storing(state_dtype="bfloat16").guarded().state_dtype == "bfloat16"
+        plans.diloco().with_options(shard_outer=True)
+    assert plans.diloco().with_options(state_dtype="bfloat16").guarded().state_dtype == "bfloat16"
 
 
 class Reads(ErrorFeedback):
@@ -119,7 +120,7 @@ def gradients(codec):
         (gradients(ErrorFeedback(Int8())), 1),  # the residual
         (gradients(ErrorFeedback(LowRank(2))), 1),
         (plans.diloco(2, codec=Int8()), 3),  # and anchor and momentum
-        (plans.diloco(2, codec=Int8()).storing(state_dtype="bfloat16"), 2),
+        (plans.diloco(2, codec=Int8()).with_options(state_dtype="bfloat16"), 2),
         (plans.sparseloco(2), 2),
     ],
 )
@@ -133,3 +134,26 @@ def test_between_steps_a_method_holds_only_the_state_of_its_equations(plan, held
             alive.append(counted.now["cpu"] / copy / 2)
         del run
     assert alive[1] - alive[0] == pytest.approx(held, abs=0.1)
+
+
+@pytest.mark.parametrize("steps", [4, 6])
+def test_a_last_round_is_the_round_that_would_have_been_due(steps):
+    plan = plans.diloco(4, codec=Int8())
+    closed = simulation(plan.with_options(last_round=True)).run(steps).finish()
+    by_hand = simulation(plan).run(steps)
+    if steps % 4:
+        by_hand._all(lambda engine: engine._rounds.run(engine.runners[0], steps), by_hand.alive)
+    assert torch.equal(weights(closed), weights(by_hand))
+    assert closed.bytes == by_hand.bytes
+    assert closed.distance() == 0
+
+
+@pytest.mark.parametrize("steps", [8, 9, 10, 11])
+def test_after_a_last_round_replicas_are_equal_and_the_forecast_has_no_mean(steps):
+    plan = plans.slow_link(4, overlap=3).with_options(last_round=True)
+    run, told = simulation(plan).run(steps).finish(), forecast(plan, 4, SHAPES, steps)
+    assert (run.bytes, 0) == (told.bytes, told.mean_bytes)
+    assert len(weights(run).view(4, -1).unique(dim=0)) == 1
+    assert [runner.rounds for runner in run.engines[0].runners] == [-(-steps // 4), -(-(steps - 2) // 4)]
+    with pytest.raises(ValueError, match=r"^Plan\(last_round=True\): needs rounds"):
+        plans.gossip().with_options(last_round=True)

@@ -215,3 +215,19 @@ def test_references_keep_layouts_and_ties_and_share_no_other_memory(tmp_path):
     torch.testing.assert_close(again, own, rtol=0, atol=0, check_stride=True)
     places = [t.untyped_storage().data_ptr() for _, t in tensors.found(again)]
     assert len(set(places)) == len(places) - 1
+
+
+def test_a_last_round_sends_no_mean_and_a_save_after_it_resumes_exactly(tmp_path):
+    def strategy():
+        return dopt.SlowLinkStrategy(4, state_dtype="bfloat16", last_round=True, evaluate="anchor")
+
+    def job(rank):
+        torch.manual_seed(5)
+        made, module = trainer(strategy(), max_steps=7), Regressor(wide, adam)
+        made.fit(module, regression(64, shuffle=True))
+        assert made.strategy.world.ledger.total < COPY / 2  # four fragments in four bits
+        made.save_checkpoint(tmp_path / "end.ckpt")
+        assert torch.equal(train(strategy(), 10, path=tmp_path / "end.ckpt"), train(strategy(), 10))
+        return flat(module)
+
+    assert torch.equal(*on_ranks(job))

@@ -30,7 +30,7 @@ from lightning_dopt.lightning import (
     move_data_to_device,
 )
 from lightning_dopt.pace import LocalSteps
-from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import PlanDriver
 from lightning_dopt.strategies.base.anchor_model import check_anchors
@@ -68,8 +68,8 @@ class ReplicaStrategy(ReplicaEvaluation):
             no weights, and takes the mean only at the end; ``"local"`` keeps each rank's own weights.
         buffers: ``"average"`` averages floating point buffers (BatchNorm statistics, by the law of total variance) whenever
             the plan's first sync runs, ``"local"`` never does; the consensus model always holds their average.
-        offload: Keep anchors and outer optimizers in main memory (pinned for CUDA) instead of on the parameters' device. With
-            DiLoCo this frees two copies of the parameters there, and each sync copies its messages twice.
+        offload: Keep anchors, outer optimizers and error memories in main memory (pinned for CUDA) instead of on the parameters'
+            device; they pass through it in parts. Buckets of gradients with a memory are then sent after backward, one by one.
         clock: Which optimizer's steps count, if there are several (index as in ``configure_optimizers``).
         pace: ``LocalSteps(H, dynamic=True)`` lets slow ranks take fewer steps per round of ``H``, so that other ranks wait less.
             A slow rank takes all steps with communication, so these must be few. It does not train on the batches of the
@@ -100,6 +100,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        state_dtype: ``"bfloat16"`` halves outer momentum and residuals; see :class:`~lightning_dopt.Plan`. ``None``: as the plan.
+        shard_outer: Divide the state of outer optimizers among the ranks of a site; see there. ``None``: as the plan.
+        last_round: End with a compressed round instead of a mean in float32; see there. ``None``: as the plan.
 
     Raises:
         ValueError: an argument or a plan that cannot work, when the strategy or the Trainer is made.
@@ -129,6 +132,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        state_dtype: StateDtype | None = None,
+        shard_outer: bool | None = None,
+        last_round: bool | None = None,
     ) -> None:
         name = type(self).__name__
         if syncs and plan is not None:
@@ -136,6 +142,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if len(syncs) == 1 and not isinstance(syncs[0], Sync):
             plan, syncs = syncs[0], ()
         self.plan = Plan(syncs) if plan is None else as_part(name, "plan", plan, Plan, plans.published())  # type: ignore[arg-type]
+        self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         check_choice(name, "evaluate", evaluate, ("consensus", "anchor", "local"))
         if evaluate == "anchor":
             check_anchors(name, self.plan)

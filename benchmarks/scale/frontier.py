@@ -1,0 +1,116 @@
+"""Whole runs of a byte GPT on four ranks behind 1 Mbit/s: from the Trainer's start to the exported model.
+
+Validations and checkpoints are included. Starting Python and importing are not: they are the same for all methods.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import lightning as L  # noqa: N812
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler
+
+import lightning_dopt as dopt
+from benchmarks import torchft_diloco
+from benchmarks.ranks import interface, run_ranks
+from benchmarks.scale.forks import Result
+from lightning_dopt.export import export_checkpoint
+from lightning_dopt_command.slow import interface_bytes
+from recipes.llm import ByteGPT, TextFolder
+from recipes.llm.model import warmup_cosine
+
+RANKS, MBIT, ROUND, LR = 4, 1.0, 50, 3e-3
+STRATEGIES: dict[str, Callable[[], Any]] = {
+    "alone": lambda: dopt.ReplicaStrategy(evaluate="local"),
+    "last_round": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor", last_round=True),
+    "final_mean": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor"),
+    "ddp": lambda: "ddp",
+}
+METHODS = (*STRATEGIES, "torchft")
+WITHOUT_LIMIT = ("alone", "ddp")
+"""The peers for time and for loss; behind the link DDP would take five hours."""
+
+
+def measure(method: str, steps: int) -> Result:
+    """Return rank 0's seconds, the bytes of its interface, and the loss of the final model."""
+    with tempfile.TemporaryDirectory() as folder:
+        options = [method, f"--steps={steps}", f"--folder={folder}"]
+        found = run_ranks(__name__, options, RANKS, mbit=0.0 if method in WITHOUT_LIMIT else MBIT)
+    if found is None:
+        raise SystemExit(f"{method} has failed")
+    return found
+
+
+def _with_trainer(method: str, model: ByteGPT, data: TextFolder, steps: int, folder: str) -> None:
+    saver = ModelCheckpoint(folder, every_n_train_steps=steps // 4)
+    local = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    trainer = L.Trainer(
+        strategy=STRATEGIES[method](), accelerator="cpu", devices=local, num_nodes=RANKS // local, max_steps=steps,
+        val_check_interval=steps // 4, callbacks=[saver], logger=False, enable_progress_bar=False, enable_model_summary=False,
+    )  # fmt: skip
+    trainer.fit(model, data)
+    trainer.save_checkpoint(f"{folder}/final.ckpt")
+    if trainer.is_global_zero:
+        export_checkpoint(f"{folder}/final.ckpt", f"{folder}/model")
+
+
+def _with_torchft(model: ByteGPT, data: TextFolder, steps: int, folder: str) -> None:
+    """The same model, data and schedule in a plain loop, without validations and checkpoints."""
+    optimizer = model.configure_optimizers()["optimizer"]
+    windows: Any = data._train
+    sampler: Any = DistributedSampler(windows, RANKS, int(os.environ["RANK"]))
+
+    def batches() -> Iterator[Tensor]:
+        for step, batch in enumerate(
+            DataLoader(windows, data.batch_size, sampler=sampler, collate_fn=lambda rows: rows)
+        ):
+            for group in optimizer.param_groups:
+                group["lr"] = LR * warmup_cosine(step, steps // 10, steps)
+            yield batch
+
+    torchft_diloco.train(model, optimizer, batches(), ByteGPT._loss, steps, ROUND, momentum=0.5)
+    if os.environ["RANK"] == "0":
+        torch.save(model.state_dict(), f"{folder}/model.pt")
+
+
+def _rank(args: argparse.Namespace) -> None:
+    warnings.simplefilter("ignore")
+    torch.set_num_threads(1)
+    L.seed_everything(0, verbose=False)
+    model = ByteGPT(
+        n_layer=4, n_head=4, n_embd=144, context=64, lr=LR, warmup_steps=args.steps // 10, max_steps=args.steps
+    )
+    data = TextFolder(context=64, batch_size=8, max_bytes=4_000_000, val_fraction=0.006)
+    data.setup("fit")
+    begun = time.perf_counter()
+    if args.method == "torchft":
+        _with_torchft(model, data, args.steps, args.folder)
+    else:
+        _with_trainer(args.method, model, data, args.steps, args.folder)
+    seconds, name = time.perf_counter() - begun, interface()
+    if os.environ["RANK"] == "0":
+        with torch.no_grad():
+            losses = torch.stack([model.eval()._loss(batch) for batch in data.val_dataloader()])
+        sent = interface_bytes(name) if name else None
+        found = {"steps": args.steps, "seconds": seconds, "sent": sent, "loss": float(losses.mean())}
+        args.json.write_text(json.dumps(found))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="One rank; see python -m benchmarks.scale frontier.")
+    parser.add_argument("method", choices=METHODS)
+    parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--folder", required=True)
+    parser.add_argument("--json", type=Path, required=True)
+    _rank(parser.parse_args())
