@@ -102,7 +102,7 @@ def _rank(args: argparse.Namespace) -> None:
     if os.environ["RANK"] == "0":
         with torch.no_grad():
             losses = torch.stack([model.eval()._loss(batch) for batch in data.val_dataloader()])
-        sent = interface_bytes(name) if name else None
+        sent = interface_bytes(name)[0] if name else None
         found = {"steps": args.steps, "seconds": seconds, "sent": sent, "loss": float(losses.mean())}
         args.json.write_text(json.dumps(found))
 

@@ -1,5 +1,141 @@
 """The tables of ``docs/measurements/memory.md``, from the stored results."""
 
-from benchmarks.tables import RESULTS as FOLDER
+from __future__ import annotations
 
-RESULTS = FOLDER / "scale.json"
+import statistics
+from typing import Any
+
+from benchmarks import tables
+from benchmarks.tables import Table
+
+RESULTS = tables.RESULTS / "scale.json"
+COMMAND = "python -m benchmarks.scale"
+NAMES = {
+    "none": "no communication",
+    "ddp": "DDP, gradients as bucket views",
+    "mean": "mean gradient",
+    "int8": "compressed DDP, `Int8`",
+    "powersgd": "PowerSGD",
+    "diloco": "DiLoCo",
+    "diloco_int8": "DiLoCo, `Int8`",
+    "diloco_int8_bf16": "DiLoCo, `Int8`, state in bfloat16",
+    "streaming": "`slow_link`",
+    "sparseloco": "SparseLoCo",
+    "isoloco": "IsoLoCo",
+    "drive": "DRIVE",
+    "none_sgd": "no communication, SGD",
+    "demo": "DeMo, SGD",
+    "dgc": "DGC in its first phase, SGD",
+}
+RUNS = {
+    "alone": "no communication, no limit",
+    "ddp": "DDP, no limit",
+    "last_round": "`slow_link`, `last_round=True`",
+    "final_mean": "`slow_link`, final mean",
+    "torchft": "torchft's DiLoCo",
+}
+OPTIONS = {
+    "slow_link": ("`slow_link()`", '`state_dtype="bfloat16"`'),
+    "sparseloco": ("`sparseloco(10)`", '`state_dtype="bfloat16"`'),
+    "top_k": ("`compressed_ddp(TopK(0.01))`", '`state_dtype="bfloat16"`'),
+    "sites": ("`diloco(10, codec=Int8(), within=2)`", "`shard_outer=True`"),
+}
+Results = dict[str, dict[str, Any]]
+
+
+def _part(prefix: str) -> Results:
+    found = tables.stored("scale").items()
+    return {name.removeprefix(prefix + "/"): result for name, result in found if name.startswith(prefix + "/")}
+
+
+def _machine(results: Results) -> str:
+    loads = [result["load"] for result in results.values()]
+    return f"two virtual CPU cores, at load averages of {min(loads):.0f} to {max(loads):.0f}"
+
+
+def _cell(value: float | None, digits: int = 1) -> str | None:
+    return None if value is None else f"{value:.{digits}f}"
+
+
+def _cost(size: str) -> Table:
+    results = _part(f"cost/{size}")
+    copy = statistics.median(result["copy_s"] for result in results.values())
+    figures = ["training", "validating", "saving", "resuming", "disk", "save_s"]
+    figures = [name for name in figures if "saving" in results["none"] or name == "training"]
+    rows = []
+    for method in (method for method in NAMES if method in results):
+        result, base = results[method], results["none_sgd" if NAMES[method].endswith("SGD") and "," in NAMES[method] else "none"]
+        extra = (result["round_s"] - base["round_s"]) / copy
+        rows.append([NAMES[method], *(_cell(result.get(name)) for name in figures), _cell(extra, 0)])
+    heads = {"training": "memory", "disk": "checkpoint", "save_s": "seconds to save"}
+    columns = ["method", *(heads.get(name, name) for name in figures), "extra"]
+    command = f"{COMMAND} cost --size {size}" + ("" if "disk" in figures else " --no-saves")
+    return Table(columns, rows, command, _machine(results), "one run each; times vary by about a fifth")
+
+
+def cost_100() -> Table:
+    """At 100 million parameters."""
+    return _cost("100")
+
+
+def cost_10() -> Table:
+    """At 10 million parameters."""
+    return _cost("10")
+
+
+def cost_small() -> Table:
+    """With 2,000 small tensors."""
+    return _cost("small")
+
+
+def background() -> Table:
+    """Saves with ``AsyncCheckpointIO``."""
+    results, direct = _part("background/10"), _part("cost/10")
+    rows = [[NAMES[m], *(_cell(each[m].get("save_s"), 2) for each in (direct, results))] for m in NAMES if m in results]
+    columns = ["method", "seconds to save", "with `AsyncCheckpointIO`"]
+    return Table(columns, rows, f"{COMMAND} background --size 10", _machine(results), "one run each")
+
+
+def device() -> Table:
+    """Counted bytes on an accelerator."""
+    results = _part("device")
+    rows = [
+        [NAMES[method], *(_cell(results[method].get(name)) for name in ("device", "device_offload", "host_offload"))]
+        for method in NAMES
+        if method in results
+    ]
+    columns = ["method", "on the device", "with `offload=True`", "then on the host"]
+    command = f"{COMMAND} device --size {results['none']['size']}"
+    return Table(columns, rows, command, "the tests' pretended GPU", "none, the bytes are counted")
+
+
+def forecasts() -> Table:
+    """Forecast and counted memory, by how far the peak of a whole run with AdamW would be off."""
+    results = _part("forecasts")
+    near = [name for name, r in results.items() if abs(r["forecast"] - r["counted"]) <= max(0.1 * r["counted"], 0.15)]
+    rows: list[list[object]] = [[f"{len(near)} methods within 10 % or 0.15 copies", None, None]]
+    rows += [[f"`{name}`", r["forecast"], r["counted"]] for name, r in results.items() if name not in near]
+    return Table(["method", "forecast", "counted"], rows, f"{COMMAND} forecasts", "CPU", "none, the bytes are counted")
+
+
+def loss() -> Table:
+    """The cost in loss of the options that save memory."""
+    results = _part("loss")
+    rows = [
+        [*OPTIONS[method], *(", ".join(f"{value:.4f}" for value in results[method][name]) for name in ("plain", "lean"))]
+        for method in OPTIONS
+    ]
+    return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "seeds 0 and 1")
+
+
+def frontier() -> Table:
+    """Whole runs behind 1 Mbit/s. Times are shown only of runs on a quiet machine: four ranks alone make a load of 4."""
+    results, rows = _part("frontier"), []
+    for method in (method for method in RUNS if method in results):
+        result, quiet = results[method], results[method]["load"] <= 5
+        megabytes = None if result["sent"] is None else result["sent"] / 1e6
+        link = None if megabytes is None or "no limit" in RUNS[method] else 8 * megabytes
+        seconds = _cell(result["seconds"], 0) if quiet else "not timed"
+        rows.append([RUNS[method], _cell(result["loss"], 3), _cell(megabytes), _cell(link, 0), seconds])
+    columns = ["method", "final loss", "MB sent by rank 0", "seconds of link", "seconds in all"]
+    return Table(columns, rows, f"{COMMAND} frontier", _machine(results), "one run each")

@@ -20,6 +20,7 @@ from lightning_dopt.engine.received import Inspection
 from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.engine.transfers import Transfers
+from lightning_dopt.engine.weighted import absorbed, weighted, weighted_in_place
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
 from lightning_dopt.transport import TwoPhase, Way, busiest, choose, is_plain, sums
@@ -406,11 +407,11 @@ class Channel:
                 got[world.rank] = payload
         weights = world.weights or topology.row(world.size, world.rank, round_)
         if self.linked:
-            weights = _absorbed(weights, got, world.rank)
+            weights = absorbed(weights, got, world.rank)
         if self.encoder.exact and self.memory is None and self.sync.combine.linear:
             if is_plain(self.sync.combine) and self.sync.combine.in_place and message.numel() > PART:
-                return _weighted_in_place(got, weights, message)
-            return _weighted(got, weights, self.buffers.take(wire.buffers))
+                return weighted_in_place(got, weights, message)
+            return weighted(got, weights, self.buffers.take(wire.buffers))
         out = self._room(message, wire)
         senders = [j for j in sorted(got) if j in weights]
         payloads, relative = [(weights[j], got[j]) for j in senders], self.memory is not None and self.memory.relative
@@ -501,29 +502,3 @@ class RoundWire:
 def may_lose_links(sync: Sync, world: World) -> bool:
     """Whether links to neighbors may be lost or rest, so that messages go from neighbor to neighbor only."""
     return world.links is not None and not (sync.when.at_end and sync.topology.is_mean(world.size))
-
-
-def _absorbed(weights: Mapping[int, float], got: Mapping[int, Tensor], rank: int) -> dict[int, float]:
-    """The weights of a row after this rank has taken over those of the messages that did not arrive."""
-    left = {j: weight for j, weight in weights.items() if j in got}
-    missing = sum(weight for j, weight in weights.items() if j not in got)
-    return {**left, rank: left.get(rank, 0.0) + missing} if missing else left
-
-
-def _weighted(got: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> Tensor:
-    """The weighted sum of exact messages, in ascending order of rank, without a pass to clear ``out`` first."""
-    first, *others = [j for j in sorted(got) if j in weights]
-    torch.mul(got[first].view(out.dtype), weights[first], out=out)
-    for j in others:
-        out.add_(got[j].view(out.dtype), alpha=weights[j])
-    return out
-
-
-def _weighted_in_place(got: Mapping[int, Tensor], weights: Mapping[int, float], message: Tensor) -> Tensor:
-    """:func:`_weighted` into this rank's own message, in parts that stay in cache."""
-    length, size = PART // 8 if message.is_cpu else 4 * PART, message.itemsize
-    scratch = message.new_empty(min(length, message.numel()))
-    for k, part in enumerate(message.split(length)):
-        those = {j: payload[k * length * size :][: part.nbytes] for j, payload in got.items()}
-        part.copy_(_weighted(those, weights, scratch[: len(part)]))
-    return message
