@@ -27,6 +27,8 @@ BUCKET_MB = 1.1
 """One layer."""
 SHORT = {"sync_every": 2, "overlap": 1, "fragments": 2, "local_steps": 2}
 """Options that bring two rounds into the run."""
+FOUR: dict[str, dict[str, Any]] = {"weighted_gossip": {"topology": dopt.Ring(), "shares": [1, 2, 3, 4]}}
+"""Options for four ranks."""
 
 
 def methods() -> Iterator[tuple[str, dopt.Plan]]:
@@ -36,7 +38,7 @@ def methods() -> Iterator[tuple[str, dopt.Plan]]:
         if any(p.default is p.empty and p.kind is not p.VAR_KEYWORD for p in parameters.values()):
             continue
         options = {k: v for k, v in SHORT.items() if k in parameters and type(parameters[k].default) is int}
-        plan = make(**{k: min(v, parameters[k].default) for k, v in options.items()})
+        plan = make(**{k: min(v, parameters[k].default) for k, v in options.items()}, **FOUR.get(name, {}))
         for sync in plan:
             if isinstance(sync.what, dopt.Gradients) and sync.what.bucket_mb:
                 sync.what = dopt.Gradients(**sync.what.arguments() | {"bucket_mb": BUCKET_MB})
@@ -50,7 +52,8 @@ def _peak(plan: dopt.Plan, world: dopt.ProcessGroupWorld) -> float:
         weights = {name: START[name].clone() for name, shape in SHAPES.items()}
         tensors = [tensor.requires_grad_() for tensor in weights.values()]
         states = {sync.what.key for sync in plan if sync.what.slot == "optimizer"}
-        optimizer: Any = torch.optim.SGD(tensors, lr=1e-3, momentum=0.5 if "momentum_buffer" in states else 0.0)
+        momentum = "momentum_buffer" in states or any("Momentum" in type(c).__name__ for c in plan.corrections)
+        optimizer: Any = torch.optim.SGD(tensors, lr=1e-3, momentum=0.5 if momentum else 0.0)
         if "statistic" in states:
             optimizer = FrozenScaling(tensors)
         if "exp_avg" in states or any(correction.directs for correction in plan.corrections):

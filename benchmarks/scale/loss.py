@@ -8,7 +8,7 @@ from benchmarks.equal_tokens import Training
 from benchmarks.scale.forks import Result
 from lightning_dopt import Int8, TopK, plans
 
-STEPS, SEEDS = 200, 2
+STEPS, SEEDS = 150, 1
 METHODS = {
     "slow_link": (plans.slow_link(), plans.slow_link().with_options(state_dtype="bfloat16")),
     "sparseloco": (plans.sparseloco(10), plans.sparseloco(10).with_options(state_dtype="bfloat16")),

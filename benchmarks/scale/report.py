@@ -64,7 +64,10 @@ def _cost(size: str) -> Table:
     figures = [name for name in figures if "saving" in results["none"] or name == "training"]
     rows = []
     for method in (method for method in NAMES if method in results):
-        result, base = results[method], results["none_sgd" if NAMES[method].endswith("SGD") and "," in NAMES[method] else "none"]
+        result, base = (
+            results[method],
+            results["none_sgd" if NAMES[method].endswith("SGD") and "," in NAMES[method] else "none"],
+        )
         extra = (result["round_s"] - base["round_s"]) / copy
         rows.append([NAMES[method], *(_cell(result.get(name)) for name in figures), _cell(extra, 0)])
     heads = {"training": "memory", "disk": "checkpoint", "save_s": "seconds to save"}
@@ -122,7 +125,10 @@ def loss() -> Table:
     """The cost in loss of the options that save memory."""
     results = _part("loss")
     rows = [
-        [*OPTIONS[method], *(", ".join(f"{value:.4f}" for value in results[method][name]) for name in ("plain", "lean"))]
+        [
+            *OPTIONS[method],
+            *(", ".join(f"{value:.4f}" for value in results[method][name]) for name in ("plain", "lean")),
+        ]
         for method in OPTIONS
     ]
     return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "seeds 0 and 1")

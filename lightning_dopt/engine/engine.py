@@ -73,7 +73,7 @@ class Engine(EngineState):
         gradient_groups: Parameter names by optimizer, if several optimizers step at different times.
         sync_buffers: Whether buffers are averaged when the plan's first sync of parameters or gradients runs, unless the
             plan names them itself.
-        offload: Whether anchors and outer optimizers are kept in the memory of the host instead of the parameters' device.
+        offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
         flat: The flat buffers that hold these parameters already, where several engines share a model; ``None`` makes them.
         name: Put before the labels of the syncs, where several engines share a world.
         optimizers: The inner optimizers, for corrections that use their options or take steps in their place.
@@ -458,6 +458,8 @@ class Engine(EngineState):
         self.flat.reclaim()
         kept = self.zero_rates.keep()
         for runner in self.runners:
+            if self.plan.last_round and runner.sync.what.slot == "parameters":
+                yield from self._rounds.close(runner, self.step)
             for lane in runner.lanes:
                 yield from lane.drain()
         for runner in self.runners:

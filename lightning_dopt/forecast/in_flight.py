@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from lightning_dopt.compress._wire import TILE
 from lightning_dopt.compress.memory import Memory
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.lane_runner import LaneRunner
@@ -90,11 +91,13 @@ def _of_channel(channel: Channel) -> Need:
     in_place = channel.overwrites or (bare and is_plain(combine) and combine.linear and channel.lane.numel > PART)
     vectors = (not in_place) + (memory is not None and memory.rereads and not moves and not channel.by_neighbor)
     loaded = 0 if _loads_in_place(memory) else vector
-    codes = (
-        vector // 4 if encoder.compressor.every_element and 8 * encoder.nbytes < 1.5 * vector else 0
-    )  # one byte each
+    narrow = encoder.compressor.every_element and 8 * encoder.nbytes < 1.5 * vector
+    codes = vector // 4 if narrow else 0  # a byte each, before they are packed
+    tiles = 0 if encoder.exact else min(vector, 4 * TILE) * (1 + narrow)
     rule = 0 if combine.linear or combine.by_coefficient else vector
-    return Need(vectors * vector + _received(channel) + (0 if bare else channel.nbytes), max(loaded + codes, rule))
+    return Need(
+        vectors * vector + _received(channel) + (0 if bare else channel.nbytes), max(loaded + codes + tiles, rule)
+    )
 
 
 def _loads_in_place(memory: Memory | None) -> bool:

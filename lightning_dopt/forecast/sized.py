@@ -12,7 +12,7 @@ from torch import Tensor
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
-from lightning_dopt.engine.build import Builder
+from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.due import Due
@@ -275,6 +275,11 @@ class SizedEngine(Engine):
         found = [(lane.channel.label, lane.channel.encoder.allocation) for lane in self.lanes]
         return {label: allocation.budget.every for label, allocation in found if allocation is not None}
 
+    def _moved_states(self) -> int:
+        """Bytes of the largest optimizer state that a round moves into a flat buffer."""
+        syncs = [sync for sync in self.plan if sync.what.slot == "optimizer"]
+        return max((sum(self.parameters[n].nbytes for n in selected(s, self.parameters)) for s in syncs), default=0)
+
     def _trackers(self) -> int:
         """Bytes of messages that corrections write to, without those that are part of their state."""
         kept = {id(t) for correction in self._bound for t in correction.state().values()}
@@ -297,7 +302,7 @@ class SizedEngine(Engine):
         for lane in self.lanes:
             for purpose, nbytes in lane.memory().items():
                 used[purpose] = used.get(purpose, 0) + nbytes
-        used["in flight"] = in_flight(self.all_runners)
+        used["in flight"] = max(in_flight(self.all_runners), self._moved_states())
         early = [g.runner for g in self.gradients[0]] if self.half.on_nonfinite == "skip" and not self._bound else []
         used["kept for undo"] = sum(
             sum(_size(state) for state in lane.channel.state.kinds().values())

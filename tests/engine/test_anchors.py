@@ -112,4 +112,4 @@ def test_vectors_held_between_steps(name: str) -> None:
 def test_frozen_scaling_keeps_two_vectors() -> None:
     sim = Simulation(plans.savic(4), 2, mosaic, mosaic_backward, lambda ps: FrozenScaling(ps)).run(5)
     assert sum(t.numel() for s in sim.optimizers[0].state.values() for t in s.values() if t.dim()) <= 2 * P
-    assert forecast(plans.savic(4), 2, SHAPES, 1).memory == {}
+    assert forecast(plans.savic(4), 2, SHAPES, 1).memory == {"in flight": 4 * P}  # its state, moved into one buffer

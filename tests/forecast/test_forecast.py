@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import pytest
@@ -196,17 +197,24 @@ def test_memory_is_what_the_engine_holds() -> None:
         return {k: v / (4 * P) for k, v in forecast(plan, 4, SHAPES, 1).memory.items()}
 
     assert used(plans.local_sgd(3)) == {}
-    assert used(plans.diloco(3)) == {"anchors": 1.0, "outer optimizer": 1.0}  # the message is formed in the weights
-    ef21 = {"gradient copy": 1.0, "codec memory": 2.0, "in flight": 1.0}
+    largest = max(map(math.prod, SHAPES.values())) / P  # Nesterov's step needs one tensor more
+    assert used(plans.diloco(3)) == {"anchors": 1.0, "outer optimizer": 1.0, "in flight": largest}
+    messages = 5 * TopK(0.1).payload_bytes((P,)) / (4 * P)  # its own, and those gathered from four ranks
+    ef21 = {
+        "gradient copy": 1.0,
+        "codec memory": 2.0,
+        "in flight": pytest.approx(2.0 + messages),
+    }  # difference, scratch
     assert used(plans.compressed_ddp(EF21(TopK(0.1)))) == ef21
     assert used(plans.compressed_ddp(EF21(TopK(0.1))).guarded(False, "skip")) == {**ef21, "kept for undo": 2.0}
     assert used(plans.compressed_ddp(EF21(TopK(0.1))).guarded(False, "ignore")) == ef21
     rates = 8 * len(SHAPES) / (4 * P)  # the learning rate of each tensor
-    assert used(plans.gossip(Ring(), correction="exact_diffusion")) == {"corrections": 1.0 + rates, "in flight": 2.0}
+    diffusion = used(plans.gossip(Ring(), correction="exact_diffusion"))
+    assert diffusion == {"corrections": 1.0 + rates, "in flight": 5.0}  # as sent, message, two neighbors', result
     adaptive = forecast(Plan([Sync(outer=Adam())]), 4, SHAPES, 1).memory["outer optimizer"]
     assert adaptive == 2 * 4 * P + 4 * len(SHAPES)  # two moments, and a step count per tensor
     eager = Plan([Sync(when=Every(3), outer=Nesterov(0.2, 0.5), apply=OneRound("own_share"))])
-    assert used(eager)["in flight"] == 4.0  # two rounds, each with its message and the own share
+    assert used(eager)["in flight"] == pytest.approx(4.0 + largest)  # two rounds, each with its message and own share
 
 
 def test_many_workers_are_quick() -> None:
