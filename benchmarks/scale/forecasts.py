@@ -27,7 +27,7 @@ BUCKET_MB = 1.1
 """One layer."""
 SHORT = {"sync_every": 2, "overlap": 1, "fragments": 2, "local_steps": 2}
 """Options that bring two rounds into the run."""
-FOUR: dict[str, dict[str, Any]] = {"weighted_gossip": {"topology": dopt.Ring(), "shares": [1, 2, 3, 4]}}
+FOUR: dict[str, dict[str, Any]] = {"weighted_gossip": {"counts": [1, 2, 3, 4]}}
 """Options for four ranks."""
 
 

@@ -76,7 +76,9 @@ class _BoundExactDiffusion(BoundDisplacement):
     slots = frozenset({"parameters"})
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
-        self.of(lane).add_(lane.live - sent, alpha=1.0 / steps)
+        length = 2**18 if sent.is_cpu else 2**22  # no difference as large as the model
+        for state, now, then in zip(*(v.split(length) for v in (self.of(lane), lane.live, sent)), strict=True):
+            state.add_(now - then, alpha=1.0 / steps)
 
 
 def single_value_sync(owner: str, plan: PlanLike) -> SyncLike:
