@@ -42,9 +42,11 @@ class Anchor:
         self._places = torch.randint(max(fragment.numel, 1), (count,), generator=generator, device="cpu")
 
     def change(self, live: Tensor) -> Tensor:
-        """Return ``anchor - live``. Buffers may hold infinities, such as masks, which do not change."""
-        change = self.values - live
-        return change.masked_fill_(self.values == live, 0.0) if self.fragment.buffers else change
+        """Return ``anchor - live``; for buffers their values, without infinities that they have always had, as in masks.
+
+        A late change of running statistics would be added to statistics that have moved as far already.
+        """
+        return live.where(self.values.isfinite(), 0.0) if self.fragment.buffers else self.values - live
 
     def encode(self, change: Tensor, step: int, site: int) -> tuple[dict[int, Tensor], float]:
         """Return the messages of a change by piece, and the squared norm of what they decode to. Updates error feedback."""
@@ -69,6 +71,10 @@ class Anchor:
 
     def step(self, direction: Tensor) -> None:
         """Take the outer step with the combined changes of a round."""
+        if self.fragment.buffers:  # constants stay exact, although weights of thirds are rounded
+            stays = direction.isclose(self.values, 4 * torch.finfo(direction.dtype).eps, 0.0)
+            self.values.copy_(self.values.where(stays | ~(self.values + direction).isfinite(), direction))
+            return
         if self.optimizer is None:
             self.values.sub_(direction)
             return

@@ -7,9 +7,14 @@ import queue
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from contextvars import ContextVar
+from typing import Any, TypeAlias, TypeVar
 
 T = TypeVar("T")
+Requests: TypeAlias = "queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]"
+
+_requests: ContextVar[Requests] = ContextVar("requests")
+"""Each call of ``run`` has its own, so that a later one never serves a coroutine that was cancelled."""
 
 
 class Background:
@@ -17,7 +22,6 @@ class Background:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
-        self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._loop.run_forever, name="lightning_dopt.sites", daemon=True)
         self._thread.start()
 
@@ -29,12 +33,18 @@ class Background:
             idle: Called whenever nothing has happened for ``every`` seconds.
             every: That time.
         """
-        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        future.add_done_callback(lambda _: self._requests.put(None))
+        requests: Requests = queue.SimpleQueue()
+
+        async def asking_here() -> T:
+            _requests.set(requests)
+            return await coroutine
+
+        future = asyncio.run_coroutine_threadsafe(asking_here(), self._loop)
+        future.add_done_callback(lambda _: requests.put(None))
         try:
             while not future.done():
                 try:
-                    request = self._requests.get(timeout=every)
+                    request = requests.get(timeout=every)
                 except queue.Empty:
                     idle()
                     continue
@@ -47,7 +57,7 @@ class Background:
     async def in_caller(self, function: Callable[[], T]) -> T:
         """Call a function in the thread that waits in :meth:`run`, which owns the module and the process groups."""
         answer: Future[T] = Future()
-        self._requests.put((function, answer))
+        _requests.get().put((function, answer))
         return await asyncio.wrap_future(answer)
 
     def close(self) -> None:

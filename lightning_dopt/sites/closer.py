@@ -128,9 +128,13 @@ class Closer:
             for site, step in self._candidates() if eager else ():
                 self._check(site, step, whole=True)
             waits_for = {number: samples for number, samples in self.expected.items() if number not in self._left}
-            if due == math.inf and quorum.met(waits_for, set(map(number_of, self._offered)), now()):
+            offered = set(map(number_of, self._offered))
+            if due == math.inf and quorum.met(waits_for, offered, now()):
                 due = now() + turn
-            await asyncio.sleep(max(0.0, min(timing.pause(now() - began), timing.turn, due - now())))
+            elif len(offered) < self.options.min_sites and now() - began > timing.grace and await self._stopped():
+                break
+            longest = timing.turn if len(offered) >= self.options.min_sites else math.inf
+            await asyncio.sleep(max(0.0, min(timing.pause(now() - began), longest, due - now())))
         if now() - began > timing.turn:
             await self._find_late()
         return await self._propose()
@@ -220,19 +224,19 @@ class Closer:
             offers.append(await self._check(*candidate, whole=not means))
 
         await each(check, candidates, min(OFFERS_AT_ONCE, len(candidates)))
-        stop, parent, found = await asyncio.gather(
-            self.client.names(log.STOP), read_record(self.client, self.parent.step), read_record(self.client, self.step)
+        stopped, parent, found = await asyncio.gather(
+            self._stopped(), read_record(self.client, self.parent.step), read_record(self.client, self.step)
         )
         if parent is None or parent.digest != self.parent.digest:
             raise ForkError(self.client.store.url, self.parent.step)
         if found is not None:
             return found
-        content = self._proposal(offers, means, await self._sealed(stop)).encode()
+        content = self._proposal(offers, means, stopped).encode()
         return parse_record(await self.member.decide(at("rounds", self.step), content))
 
-    async def _sealed(self, requests: Sequence[str]) -> bool:
-        """Return whether one of the requests to stop is whole, which with a secret means that its writer knows it."""
-        for name in requests:
+    async def _stopped(self) -> bool:
+        """Return whether a request to stop is there and whole, which with a secret means that its writer knows it."""
+        for name in await self.client.names(log.STOP):
             try:
                 if await self.client.read(f"{log.STOP}/{name}") is not None:
                     return True

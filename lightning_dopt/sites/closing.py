@@ -40,7 +40,7 @@ class Timing:
 
     @classmethod
     def of(cls, seconds: float, sites: int, grace: float | None) -> Timing:
-        """Return the waits for rounds with ``seconds`` of training."""
+        """Return the waits for rounds with ``seconds`` of training and uploading."""
         crowd = max(1.0, sites / 40)
         poll = min(max(seconds / 100, 0.05), 0.2) * crowd
         turn = min(max(seconds / 20, 0.25), 3.0) + 2 * poll

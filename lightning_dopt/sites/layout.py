@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._random import key
-from lightning_dopt.apply import Blocking, Rebase
 from lightning_dopt.combine.robust import Robust
 from lightning_dopt.compress import Identity, Int8
 from lightning_dopt.compress.base import Compressor
@@ -42,6 +41,10 @@ def check_plan(plan: Plan) -> None:
         ValueError: they cannot; the message names an alternative.
     """
     check_elastic(plan, OWNER, robust=True)
+    if plan.state_dtype != "float32":
+        raise ValueError(
+            f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: sites keep this state on the host; use 'float32'"
+        )
     for sync in plan:
         parts = as_compressor(sync.codec)[0].parts([(1024, 1024), (1024,)])
         if any(codec.sums_per_message > 1 for codec, _ in parts):
@@ -94,11 +97,11 @@ class Piece:
         return torch.zeros(self.stop - self.start, dtype=self.fragment.dtype, device="cpu")
 
     def encode(self, values: Tensor, step: int, site: int, mean: bool = False) -> Tensor:
-        """Return the message of the site with this number, or a mean."""
+        """Return the message of the site with this number, or a mean, which is the same whoever computes it."""
         packing, seed = self._mean_packing if mean else self.packing, self.seed(step)
         if packing is None:
             return values.clone().view(torch.uint8)
-        return packing.encode(values, seed, key(seed, site, 1) if mean else key(seed, site))
+        return packing.encode(values, seed, key(seed, -1) if mean else key(seed, site))
 
     def decode_add(self, message: Tensor, step: int, out: Tensor, weight: float, mean: bool = False) -> None:
         """Add ``weight`` times a message or a mean to ``out``."""
@@ -216,8 +219,7 @@ class Layout:
         self.period, self.delay = first.when.n, first.apply.delay
         self.robust = any(isinstance(sync.combine, Robust) for sync in plan)
         if buffers:
-            apply = Blocking(merge=Rebase()) if self.delay else Blocking()
-            sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine, apply=apply)
+            sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine)
             self.fragments.append(Fragment(sync, buffers, dtype, 0))
         for fragment in self.fragments:
             fragment.cut(sum(len(other.pieces) for other in self.fragments), piece_elements)

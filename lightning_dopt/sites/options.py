@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
-from lightning_dopt.sites.log import NAME
+from lightning_dopt.sites.log import NAME, SECRET
 
 Averaging = Literal["auto", "all", "pieces"]
 OWNER = "SiteStrategy"
@@ -35,6 +35,10 @@ class Options:
         for option, value in {"name": self.name, "closer": "a" if self.closer is None else self.closer}.items():
             if not isinstance(value, str) or not NAME.fullmatch(value):
                 raise ValueError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")
+        if self.secret == "":
+            raise ValueError(
+                f"{SECRET} is empty: set it to the secret of the run, or unset it for a run that is not sealed"
+            )
         check_int(OWNER, "min_sites", self.min_sites, 1)
         check_float(OWNER, "quorum", self.quorum, 0.0, 1.0, open_low=True)
         if self.grace is not None:

@@ -15,7 +15,7 @@ from lightning_dopt.sites.closer import Member, Messages
 from lightning_dopt.sites.closing import Timing
 from lightning_dopt.sites.joining import Reminder
 from lightning_dopt.sites.layout import Fragment, Piece
-from lightning_dopt.sites.log import Offer, Record, at
+from lightning_dopt.sites.log import Offer, Record, at, read_record
 from lightning_dopt.sites.snapshots import DOWNLOADS
 
 
@@ -103,7 +103,7 @@ class Result:
                     return
                 if wait.waited > 2 * overdue:
                     wait.remind(f"{len(self._missing)} means of step {record.step}")
-                    await self._refuse_deleted()
+                    await self._is_over(next(iter(self._missing.values())))
                 pause = timing.pause(wait.waited)
                 await (asyncio.sleep(pause) if work is None else asyncio.wait([work], timeout=pause))
         finally:
@@ -116,11 +116,20 @@ class Result:
         piece = max(self.pieces, key=lambda piece: piece.nbytes)
         return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
 
-    async def _refuse_deleted(self) -> None:
-        """A site that has slept must not take deleted offers for damaged ones, nor wait for deleted means."""
-        steps = log.steps_in(await self.client.names("snapshots"))
-        if steps and steps[-1] >= self.record.step:
-            raise DamagedError(f"{self.client.store.url}: means of step {self.record.step} are deleted")
+    async def _is_over(self, piece: Piece) -> bool:
+        """Return whether the next round has closed, and read the mean of a piece if so.
+
+        All means existed then. A site that has slept must not create one again, from offers that may be deleted.
+
+        Raises:
+            DamagedError: the mean is deleted.
+        """
+        if await read_record(self.client, self.member.layout.after(self.record.step)) is None:
+            return False
+        await self._read_mean(piece)
+        if piece.number in self._missing:
+            raise DamagedError(f"{self.client.store.url}: {at('means', self.record.step, piece.number)} is missing")
+        return True
 
     async def _average(self, piece: Piece) -> None:
         """Create the mean of a piece, without bad messages. If two sites do, the first wins, and all read its bytes."""
@@ -143,8 +152,8 @@ class Result:
                 problems[index] = log.NOT_FINITE
 
         await each(read, range(len(counted)), min(2 * DOWNLOADS, len(counted)))
-        if log.DAMAGED in problems.values():
-            await self._refuse_deleted()
+        if await self._is_over(piece):
+            return
         problems |= dict.fromkeys(self._outsized(piece, {k: found[k][1] for k in sorted(found)}), log.OUTSIZED)
         good = [(counted[k], found[k][0]) for k in sorted(found) if k not in problems]
         left_out = {counted[k].site: problems[k] for k in sorted(problems)}
@@ -153,11 +162,11 @@ class Result:
             values = piece.zeros()
             if good:
                 anchors.combine(piece, good, values, 1.0 / sum(offer.weight for offer, _ in good) if problems else 1.0)
-            return trees.pack({"mean": piece.encode(values, step, self.member.number, mean=True), "left_out": left_out})
+            elif piece.fragment.buffers:
+                values.fill_(math.nan)  # leaves them as they are
+            return trees.pack({"mean": piece.encode(values, step, 0, mean=True), "left_out": left_out})
 
         content = await self.client.decide(at("means", step, piece.number), await asyncio.to_thread(mean))
-        if log.DAMAGED in problems.values():  # deletion may have begun after the first look
-            await self._refuse_deleted()
         self._use_mean(piece, content)
 
     def _outsized(self, piece: Piece, norms: dict[int, float]) -> list[int]:

@@ -8,7 +8,7 @@ import math
 from collections import deque
 from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from statistics import median, median_high
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -208,12 +208,13 @@ class Site:
         """Whether :meth:`sync` must be called before the next step."""
         return self.step >= self.next_sync
 
-    def skip(self) -> int:
+    def skip(self, until: float = math.inf) -> int:
         """Leave out the steps before the next one that this site has no time for, and return their number.
 
         A slow site spreads as many steps over a round as fit into it. If the round has closed, it takes only one more.
+        It never skips the step ``until``.
         """
-        left = int(min(self.next_sync, self.estimate)) - self.step
+        left = int(min(self.next_sync, self.estimate, until)) - self.step
         closed = self._pending is None and self._watch is not None and self._watch.done()
         takes = 1 if closed else max(1, math.floor(left / self._stride + 1e-9))
         skips = max(left - 1 - math.ceil((takes - 1) * self._stride - 1e-9), 0) if self.options.pace else 0
@@ -428,8 +429,6 @@ class Site:
         else:
             live = await self._read(fragment)
             fragment.merge(live, anchor.values, sent)
-            if fragment.buffers:
-                live = live.where(anchor.values.isfinite(), anchor.values)
         await self.weights.write(fragment.tensors(live))
 
     async def _restart(self) -> None:
@@ -444,6 +443,8 @@ class Site:
     def _timing(self) -> Timing:
         own = median(self._seconds) if self._seconds else 0.0
         seconds = (self.head.step_seconds or own) * (self.history.next_step - self.head.step)
+        rates = [offer.upload for offer in self.head.counted if offer.upload] or [self._upload_rate or math.inf]
+        seconds += sum(piece.nbytes for piece in self.layout.pieces(self.history.next_step)) / median_high(rates)
         return Timing.of(seconds, len(self.head.offers), self.options.grace)
 
     def _watch_next(self, joins: bool = False) -> None:
@@ -456,7 +457,9 @@ class Site:
         async def watch(step: int) -> None:
             while True:
                 timing = self._timing()
-                await asyncio.sleep(max(timing.round / (20 if joins else 4), timing.poll * (1 if joins else 10)))
+                await asyncio.sleep(
+                    max((timing.round or 20.0) / (20 if joins else 4), timing.poll * (1 if joins else 10))
+                )
                 if joins:
                     offered = filter(log.SITE.fullmatch, await self.client.names(at("offers", step)))
                     nearly_done = self.head.step == self.member.start and 4 * (step - self.step) <= self.layout.period

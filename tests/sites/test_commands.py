@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
+from pathlib import Path
 
 import pytest
+import torch
 import yaml
+from safetensors.torch import load_file
 
+from benchmarks.gpu import tasks
 from lightning_dopt.cli import main
+from tests.support.trainer_tools import on_ranks
+from tests.support.virtual_sites import files, records
 
 
 def test_an_address_is_the_strategy_and_takes_its_options(capsys):
@@ -42,3 +49,35 @@ def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
         return int(capsys.readouterr().out.split()[-1])
 
     assert 8 == chosen(1000) < chosen(50) < chosen(5)
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize("recipe", ["llm", "llm with LoRA", "vision"])
+def test_a_recipe_takes_an_address_continues_at_another_site_and_exports(recipe, tmp_path):
+    for package in ("timm",) if recipe == "vision" else ("transformers", "peft"):
+        pytest.importorskip(package)
+    if recipe == "vision":
+        tasks._write_pictures(tmp_path / "data")
+        words = ["vision/finetune", "--model.name=resnet10t", "--model.pretrained=false", "--model.image_size=32"]
+        words += ['--model.model_args={"channels": [4, 4, 4, 4], "stem_width": 4}', "--data.num_workers=0"]
+        words += [f"--data.path={tmp_path}/data", "--data.batch_size=4"]
+    else:
+        tasks._write_llama(tmp_path)
+        words = ["llm/finetune", f"--model.name={tmp_path}/model", f"--data.path={tmp_path}/texts.jsonl"]
+        words += ["--model.samples=0", f"--model.lora={2 * ('LoRA' in recipe)}"]
+
+    def sites(rank):
+        for name, steps in (("a", 2), ("b", 4)):
+            os.makedirs(tmp_path / name)
+            os.chdir(tmp_path / name)
+            site = [f"--trainer.strategy={tmp_path}/run", f"--trainer.strategy.name={name}", "--trainer.devices=1"]
+            main(["fit", "-c", *words, *site, f"--trainer.max_steps={steps}", "--trainer.enable_progress_bar=false"])
+        main(["export", str(tmp_path / "run"), str(tmp_path / "of_run")])
+        main(["export", str(next(Path().rglob("last.ckpt"))), str(tmp_path / "of_checkpoint")])
+
+    on_ranks(sites, 1, 110.0)
+    assert {o["name"] for record in records(files(tmp_path / "run")) for o in record["counted"]} == {"a", "b"}
+    assert set(os.listdir(tmp_path / "of_run")) == set(os.listdir(tmp_path / "of_checkpoint"))
+    ours, theirs = (load_file(next((tmp_path / f).glob("*.safetensors"))) for f in ("of_run", "of_checkpoint"))
+    counters = [name for name in theirs if name.endswith("num_batches_tracked")]  # integers stay at each site
+    torch.testing.assert_close(ours | dict.fromkeys(counters, 0), theirs | dict.fromkeys(counters, 0), rtol=0, atol=0)

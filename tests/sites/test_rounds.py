@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
 
 import pytest
@@ -12,12 +11,12 @@ import torch
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.sites import closing, trees
-from lightning_dopt.sites.client import Checksum, now
+from lightning_dopt.sites.client import Checksum
 from lightning_dopt.sites.forecast import StoreLink, forecast_layout
 from lightning_dopt.sites.layout import Layout, check_plan
 from lightning_dopt.sites.status import stop
 from lightning_dopt.sites.virtual import Bucket, VirtualStore, run_virtually
-from tests.support.virtual_sites import Run, descend, gradient, replayed, start, until_killed
+from tests.support.virtual_sites import Run, descend, gradient, replayed, start, until_killed, useful_time
 
 DILOCO = plans.diloco(4, outer_lr=0.7, outer_momentum=0.5)
 
@@ -192,6 +191,32 @@ def test_a_separate_reader_reproduces_every_anchor_with_late_and_joining_sites()
     assert any(o["name"] == "joiner" and o["step"] == r["step"] for r in run.records for o in r["counted"])
 
 
+@pytest.mark.parametrize("name", ["diloco", "slow_link"])
+def test_statistics_are_those_of_all_samples_also_with_late_sites_and_constants_stay(name):
+    constant = torch.tensor([0.1, -torch.inf, 1e-3])
+
+    def tensors():
+        return start() | {
+            "buffer.running_mean": torch.zeros(1),
+            "buffer.running_var": torch.full((1,), 100.0),
+            "buffer": constant.clone(),
+        }
+
+    def train(number, tensors, step):
+        seen.append(float(run.sites[0].anchors()["buffer.running_var"]))
+        tensors["buffer.running_mean"].fill_(number)
+        tensors["buffer.running_var"].fill_(1.0)
+
+    run, seen = Run(PLANS[name], 12, {"pace": False}, tensors, train), []
+    anchors = run_virtually(run.together(3))[0].anchors()
+    assert float(anchors["buffer.running_var"]) == pytest.approx(1 + 2 / 3)
+    assert torch.equal(anchors["buffer"], constant)
+    run = Run(PLANS[name], 24, {"pace": False, "grace": 0.5}, tensors, train)
+    sites = run_virtually(run.together(3, store=[None, None, slow_uploads(run.bucket, 1.6)]))
+    assert sites[2].standing.late
+    assert min(seen) >= 1.0
+
+
 def test_a_site_that_is_never_counted_is_told():
     run = Run(DILOCO, 60)
     _, slow = run_virtually(run.together(2, store=[None, slow_uploads(run.bucket, 25.0)]))
@@ -252,6 +277,27 @@ def test_stop_ends_all_sites_with_a_snapshot():
     assert run.bucket.keys(f"snapshots/{late.head.step:010}")
 
 
+def test_stop_ends_the_wait_for_min_sites():
+    run = Run(DILOCO, 100, {"min_sites": 2})
+
+    async def story():
+        site = asyncio.ensure_future(run.site("a"))
+        await asyncio.sleep(50)
+        await stop(run.sites["a"].client)
+        return await asyncio.wait_for(site, 30)
+
+    assert run_virtually(story()).head.stopped
+
+
+def test_sites_that_start_at_once_claim_all_shares():
+    run = Run(DILOCO, 4, {"shares": 12})
+
+    async def story():
+        return await asyncio.gather(*map(run.enter, range(12)))
+
+    assert sorted(entry.number for entry in run_virtually(story())) == list(range(12))
+
+
 def test_two_running_sites_with_one_name_are_refused():
     run = Run(DILOCO, 40)
 
@@ -295,23 +341,7 @@ def test_sites_of_speeds_1_to_6_are_busy():
 
 
 def test_eight_sites_with_a_kill_every_30_seconds_use_90_percent_of_their_time():
-    run = Run(plans.diloco(20), 500, train=lambda *_: None)
-
-    async def restarted(k):
-        for death in itertools.count(30 * (k + 1), 240):
-            if site := await until_killed(
-                run.site(k, VirtualStore(run.bucket, latency=0.02), 0.5, 1), asyncio.sleep(death - now())
-            ):
-                break
-        return site
-
-    async def story():
-        return await asyncio.gather(*map(restarted, range(8)))
-
-    end = min(site.ended_at for site in run_virtually(story()))
-    counted = sum(offer["steps"] for record in run.records for offer in record["counted"])
-    assert run.starts >= 8 + 8
-    assert 0.5 * counted > 0.9 * 8 * end, 0.5 * counted / 8 / end
+    assert useful_time(20, 0.0, 500) > 0.9
 
 
 # ---------------------------------------------------------------------- bad contributions
@@ -509,6 +539,7 @@ def test_files_of_others_are_not_taken_for_a_run():
     ("plan", "said"),
     [
         (plans.diloco(4, codec=dopt.ErrorFeedback(dopt.LowRank(2))), "several sums"),
+        (plans.diloco(4).storing(state_dtype="bfloat16"), "use 'float32'"),
         (plans.diloco(4, topology=dopt.Ring()), "Complete"),
         (dopt.Plan([dopt.Sync(dopt.Every(4), dopt.Parameters("h.0.*"), "delta")]), "'h.1.w' is in 0 syncs"),
     ],

@@ -193,8 +193,11 @@ def test_a_slow_site_skips_steps_and_its_schedule_follows(tmp_path, monkeypatch)
         def on_train_batch_start(self, *_):
             seen[self.global_step + 1] = self.trainer.optimizers[0].param_groups[0]["lr"]
 
-    trainer(site(tmp_path, plans.diloco(4), pace=True), 1, max_steps=12).fit(Sees(decay=0.9), regression())
-    assert list(seen) == [1, 2, 3, 4, 6, 8, 10, 12]
+    saves = ModelCheckpoint(tmp_path / "own", "{step}", every_n_train_steps=9)
+    strategy = site(tmp_path, plans.diloco(4), pace=True)
+    trainer(strategy, 1, max_steps=12, callbacks=[saves]).fit(Sees(decay=0.9), regression())
+    assert list(seen) == [1, 2, 3, 4, 6, 8, 9, 12]
+    assert (tmp_path / "own" / "step=9.ckpt").exists()
     assert list(seen.values()) == pytest.approx([0.1 * 0.9 ** (step - 1) for step in seen])
     assert [record["counted"][0]["samples"] for record in records(files(tmp_path))[1:]] == [16, 8, 8]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import json
 import math
 import random
@@ -12,12 +13,13 @@ from dataclasses import dataclass, field
 import torch
 from safetensors.torch import load
 
+from lightning_dopt import plans
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.client import now
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import Options
 from lightning_dopt.sites.site import Site
-from lightning_dopt.sites.virtual import Bucket, VirtualStore
+from lightning_dopt.sites.virtual import Bucket, VirtualStore, run_virtually
 
 
 def start(shapes=None):
@@ -76,7 +78,8 @@ class Run:
 
     def __post_init__(self):
         shapes = {name: t.shape for name, t in self.tensors().items()}
-        self.layout = Layout(self.plan, shapes, piece_elements=self.piece_elements)
+        buffers = {name: shapes.pop(name) for name in list(shapes) if name.startswith("buffer")}
+        self.layout = Layout(self.plan, shapes, buffers, piece_elements=self.piece_elements)
 
     async def enter(self, name, store=None, **options):
         self.starts += 1
@@ -193,6 +196,26 @@ async def until_killed(coroutine, killed):
         return site.result()
     site.cancel()
     return None
+
+
+def useful_time(period, away, steps):
+    """The share of the time of eight sites that went into counted steps of 0.5 s, if one is killed every 30 s and is ``away``."""
+    run = Run(plans.diloco(period), steps, train=lambda *_: None, watches=False)
+
+    async def restarted(k):
+        for death in itertools.count(30 * (k + 1), 240):
+            training = run.site(k, VirtualStore(run.bucket, latency=0.02), 0.5, 1)
+            if site := await until_killed(training, asyncio.sleep(death - now())):
+                break
+            await asyncio.sleep(away)
+        return site
+
+    async def story():
+        return await asyncio.gather(*map(restarted, range(8)))
+
+    end = min(site.ended_at for site in run_virtually(story()))
+    assert run.starts >= 8 + end // 30
+    return 0.5 * sum(offer["steps"] for record in run.records for offer in record["counted"]) / 8 / end
 
 
 # ---------------------------------------------------------------------- a reader that shares no code with the sites

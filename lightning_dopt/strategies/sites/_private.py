@@ -21,3 +21,9 @@ def dump_weights(trainer: Any) -> dict[str, Any]:
     """Return the checkpoint that ``save_checkpoint(weights_only=True)`` would write, which calls no hook of a callback."""
     checkpoint: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=True)
     return checkpoint
+
+
+def next_save(trainer: Any) -> float:
+    """Return the next step at which a ``ModelCheckpoint(every_n_train_steps=...)`` saves; it would miss one that is skipped."""
+    periods = [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
+    return min(((trainer.global_step // n + 1) * n for n in periods if n), default=float("inf"))

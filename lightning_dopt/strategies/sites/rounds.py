@@ -160,7 +160,7 @@ class SiteRounds(Callback):
             return
         if self._planned != trainer.global_step:
             paced = self.leader.leads and pl_module.automatic_optimization
-            told = (self.site.skip(), self.site.next_sync) if paced else (0, self._next_sync)
+            told = (self.site.skip(_private.next_save(trainer)), self.site.next_sync) if paced else (0, self._next_sync)
             skips, self._next_sync = self.leader.tell(*told)
             self._jump(skips)
             self._planned = trainer.global_step

@@ -146,7 +146,7 @@ class AtSite(BaseStrategy):
         self._rounds = rounds = SiteRounds(trainer, self.between, leader, self._run)
 
         async def enter() -> int:
-            options = replace(self.site_options, secret=os.environ.get(SECRET) or None)
+            options = replace(self.site_options, secret=os.environ.get(SECRET))
             url = self.url
             if trainer.fast_dev_run:
                 self._trial = tempfile.TemporaryDirectory()
@@ -198,7 +198,6 @@ class AtSite(BaseStrategy):
         except StoppedError:
             assert self._signal is not None
             self._signal.agreed = True
-            self._rounds.leave()
             _private.received_sigterm(self._trainer)
             raise SIGTERMException from None
 
