@@ -192,6 +192,7 @@ nav:
       - Low-rank models: measurements/lowrank.md
       - Forward passes only: measurements/forward_only.md
       - Bilevel and min-max: measurements/bilevel.md
+      - Large inputs: measurements/inputs.md
       - Recipes: measurements/recipes.md
       - Planner: measurements/planner.md
       - Shared bucket: measurements/shared_bucket.md

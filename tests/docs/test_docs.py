@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import warnings
 from pathlib import Path
@@ -221,6 +222,17 @@ def test_every_public_name_is_explained() -> None:
     words = set(re.findall(r"\w+", " ".join(code)))
     missing = sorted(public() - words - on_reference_pages() - {"annotations"})
     assert not missing, f"no page under docs/ mentions {', '.join(missing)}"
+
+
+def test_every_public_package_is_in_the_reference() -> None:
+    shown = {
+        name
+        for page in DOCS.glob("reference/api*.md")
+        for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)
+    }
+    packages = [f"lightning_dopt.{path.parent.name}" for path in ROOT.glob("lightning_dopt/[a-z]*/__init__.py")]
+    public = {name for name in packages if getattr(importlib.import_module(name), "__all__", None)}
+    assert public - shown == {"lightning_dopt.cli"}
 
 
 def test_the_reference_has_the_help_of_every_command() -> None:
