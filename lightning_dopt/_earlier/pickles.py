@@ -44,7 +44,7 @@ def _restore(part: Part, state: dict[str, Any]) -> None:
     version = state.pop("_format", None)
     if version is not None:
         formats.refuse_newer(version, f"the pickled {type(part).__name__}")
-        vars(part).update(state)
+        _fill(part, state)
         return
     for path, earlier, present in table.ATTRIBUTES:
         if earlier in state and isinstance(part, resolve(path)):
@@ -56,4 +56,12 @@ def _restore(part: Part, state: dict[str, Any]) -> None:
     for cls in map(resolve, table.GAINED_ATTRIBUTES):
         if isinstance(part, cls):
             state = vars(cls(**{p.name: state[p.name] for p in cls._parameters() if p.name in state})) | state
+    _fill(part, state)
+
+
+def _fill(part: Part, state: dict[str, Any]) -> None:
+    """Set the attributes. An argument that was added since gets its default, which means what happened without it."""
     vars(part).update(state)
+    for parameter in part._parameters():
+        if parameter.default is not parameter.empty and not hasattr(part, parameter.name):
+            vars(part)[parameter.name] = parameter.default
