@@ -42,7 +42,7 @@ class Comparison(DigitDiffusion):
         scheduler, network, free = self.scheduler(STEPS), self.denoiser(labels), self.denoiser(labels * 0 + CLASSES)
         few = 5 + -(-(STEPS - 5) // world.size)
         torch.manual_seed(0)
-        guided = guided_noise(network, free, scheduler, noise)
+        guided = guided_noise(network, free, scheduler, noise, timestep=1)
         ways: dict[str, tuple[int, Callable[[], Tensor]]] = {
             "plain": (STEPS, lambda: inference.sample(network, scheduler, noise)),
             "by steps": (few, lambda: inference.sample_by_steps(network, scheduler, noise, world)),

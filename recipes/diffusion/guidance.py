@@ -23,19 +23,22 @@ def guided_noise(
     steps: int = 20,
     largest: float = 0.5,
     variance: float = 1e-3,
+    timestep: int = 0,
 ) -> Tensor:
     """Return noise from which a sampler is more likely to meet the condition; each sample has the norm ``sqrt(dimension)``.
 
     Args:
         conditional: The network with the condition.
         unconditional: The network without it.
-        scheduler: Its first timestep is the level of the noise.
+        scheduler: After ``set_timesteps``.
         noise: Standard normal, with the samples along the first axis.
         steps: Moves of the noise.
         largest: Bound on the norm of a move.
         variance: Of new noise after each move, which keeps the result near the normal distribution.
+        timestep: Index of the scheduler's timestep at which the network is asked. Take 1 if the first leaves no signal at all:
+            there the predicted noise does not depend on the condition.
     """
-    level, x = scheduler.timesteps[0], noise
+    level, x = scheduler.timesteps[timestep], noise
     # The noise prediction is sqrt(alpha) v + sqrt(1 - alpha) x, so a difference of velocities shrinks by the first factor.
     velocity = scheduler.config.prediction_type == "v_prediction"
     factor = float(scheduler.alphas_cumprod[level]) ** 0.5 if velocity else 1.0
