@@ -42,7 +42,7 @@ def mean_features(features: Features, own: Tensor, world: World) -> Tensor:
     return (total[:-1] / total[-1]).view(sums.shape)
 
 
-def flow(features: Features, means: Tensor, particles: Tensor, steps: int = 20, rate: float = 0.1) -> Tensor:
+def flow(features: Features, means: Tensor, particles: Tensor, steps: int = 20, rate: float = 0.02) -> Tensor:
     """Move particles down ``<features(z), mean of the particles' features - mean of the data's>``, level by level."""
     for level, mean in zip(LEVELS, means, strict=True):
         for _ in range(steps):

@@ -199,7 +199,7 @@ def test_guided_noise_moves_against_the_difference_of_predictions_and_keeps_its_
 def flowed(world):
     data = mmd_flow.ring(101, 0).double() + 3
     means = mmd_flow.mean_features(lambda x, level: x, data[world.rank :: world.size], world)
-    return mmd_flow.flow(lambda x, level: x, means, torch.randn(20, 2, dtype=torch.float64)), data.mean(0)
+    return mmd_flow.flow(lambda x, level: x, means, torch.randn(20, 2, dtype=torch.float64), rate=0.1), data.mean(0)
 
 
 def test_with_identity_features_particles_reach_the_mean_of_the_data_of_all_ranks(ranks):
