@@ -148,10 +148,12 @@ nav:
       - Forward passes only: methods/forward_only.md
       - Sharded training: methods/sharded.md
       - Pipelines: methods/pipeline.md
+      - Long sequences: methods/sequence.md
       - Local learning: methods/local_learning.md
       - Low-rank models: methods/lowrank.md
       - Min-max problems: methods/minmax.md
       - Bilevel optimization: methods/bilevel.md
+      - Inference: methods/inference.md
   - Components:
       - components/index.md
       - When: components/when.md
