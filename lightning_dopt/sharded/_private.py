@@ -232,6 +232,13 @@ def follow_requires_grad(group: Any, owner: nn.Module) -> None:
             p._unsharded_param.requires_grad_(p.sharded_param.requires_grad)
 
 
+def share_gradient_hooks(source: Tensor, target: Tensor) -> None:
+    """Give a tensor the same table of ``register_hook`` that another one has, if that has any."""
+    hooks = source._backward_hooks
+    if hooks and target.requires_grad and target._backward_hooks is not hooks:
+        target._backward_hooks = hooks
+
+
 def forward_gradient_hooks(group: Any) -> None:
     """Let hooks of ``register_hook`` on sharded parameters get the whole gradients; autograd reaches only the gathered ones."""
     if "wait_for_unshard" in vars(group):
@@ -241,8 +248,7 @@ def forward_gradient_hooks(group: Any) -> None:
     def wait_for_unshard() -> None:
         usual()
         for p in group.fsdp_params:
-            hooks, gathered = p.sharded_param._backward_hooks, getattr(p, "_unsharded_param", None)
-            if hooks and gathered is not None and gathered.requires_grad and gathered._backward_hooks is not hooks:
-                gathered._backward_hooks = hooks
+            if hasattr(p, "_unsharded_param"):
+                share_gradient_hooks(p.sharded_param, p._unsharded_param)
 
     group.wait_for_unshard = wait_for_unshard

@@ -67,6 +67,8 @@ class ShardEngine(Engine):
 
         with torch.no_grad():
             shards = {name: nn.Parameter(p.to_local()) for name, p in self.whole.items()}
+        for name, parameter in self.whole.items():
+            _private.share_gradient_hooks(parameter, shards[name])  # the engine watches them for masks
         super().__init__(plan, shards, world, sync_buffers=False, name=NAME, shards=Shards(self.whole, norm), **options)
         self._hidden: list[Tensor] | None = None
         self._known = KnownMeans(world)

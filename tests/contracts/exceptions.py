@@ -13,7 +13,12 @@ _SHARDED = {
 
 REFUSED = {
     "sharded": _SHARDED,
-    "flexdemo": _SHARDED,
+    "flexdemo": {
+        **_SHARDED,
+        "would clip the steps": "clipping",
+        "other parameters are trainable": "finetuning",
+        "would move the masked elements": "masked_rows",
+    },
     "pipeline": {
         "has changed since it was cut": "task_heads",
         "is on another rank": "model_in_a_hook penalty pruning teacher",

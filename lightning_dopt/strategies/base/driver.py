@@ -83,6 +83,20 @@ class PlanDriver:
         check_two_passes(self.engine, self.module, self.trainer)
         checks.check_training(plan, self.index.optimizers, self.trainer)
 
+    def refuse_new_parameters(self, owner: str) -> None:
+        """Refuse parameters that have become trainable since the engine was made, for strategies that cannot follow that.
+
+        Raises:
+            ValueError: an optimizer has one; the replicas would train it apart.
+        """
+        known = {id(p) for p in self.index.trainable.values()}
+        groups = (group for optimizer in self.index.optimizers for group in optimizer.param_groups)
+        if any(p.requires_grad and id(p) not in known for group in groups for p in group["params"]):
+            raise ValueError(
+                f"{owner}: other parameters are trainable than at the start, and the plan would not synchronize them; train "
+                "each phase in a fit of its own"
+            )
+
     def warn(self) -> None:
         """Warn at the start of training if the run is known to be too short for the plan."""
         steps = self.trainer.estimated_stepping_batches

@@ -44,6 +44,7 @@ class PipelineReplicas(PlanDriver):
 
     def before_step(self) -> None:
         """Run the syncs that come before the forward pass."""
+        self.refuse_new_parameters("PipelineStrategy(pipeline_size=...)")
         self.consensus.known.forget()
         super().before_step()
 

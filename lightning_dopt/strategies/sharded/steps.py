@@ -57,6 +57,7 @@ class ShardedSteps(WholeModel):
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run syncs between nodes that come before the forward pass, then the module's training step."""
         if self.driver is not None:
+            self.driver.refuse_new_parameters("ShardedStrategy(between=...)")
             self.driver.before_step()
         by_hand = not self._trainer.lightning_module.automatic_optimization
         with self._agreed_step(), patched(self, _trains=True), patched(self._calls, by_hand=by_hand):
