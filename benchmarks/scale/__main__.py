@@ -36,7 +36,8 @@ def background(args: argparse.Namespace) -> Results:
     from benchmarks.scale.cost import measure
 
     for method in args.methods or ("ddp", "mean", "diloco_int8"):
-        yield f"{args.size}/{method}", measure(method, args.size, background=True)
+        later, now = (measure(method, args.size, background=flag, resumes=False) for flag in (True, False))
+        yield method, {"size": args.size, "later_s": later["save_wall_s"], "now_s": now["save_wall_s"]}
 
 
 def device(args: argparse.Namespace) -> Results:

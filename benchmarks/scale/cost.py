@@ -114,7 +114,7 @@ def _copy_seconds(nbytes: int) -> float:
     return min(times)
 
 
-def measure(method: str, size: str, saves: bool = True, background: bool = False) -> Result:
+def measure(method: str, size: str, saves: bool = True, background: bool = False, resumes: bool = True) -> Result:
     """Return the larger of both ranks' figures; memory and disk in copies of the weights."""
     with tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/run.ckpt" if saves else None
@@ -125,6 +125,6 @@ def measure(method: str, size: str, saves: bool = True, background: bool = False
         if path is not None:
             files = [file for file in Path(folder).rglob("*") if file.is_file()]
             found["disk"] = sum(file.stat().st_size for file in files) / found["nbytes"]
-        if path is not None and not background:
+        if path is not None and resumes:
             found["resuming"] = max(rank["resuming"] for rank in on_ranks(partial(_resume, method, size, path)))
     return found

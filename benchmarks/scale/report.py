@@ -92,11 +92,11 @@ def cost_small() -> Table:
 
 
 def background() -> Table:
-    """Saves with ``AsyncCheckpointIO``."""
-    results, direct = _part("background/10"), _part("cost/10")
-    rows = [[NAMES[m], *(_cell(each[m].get("save_s"), 2) for each in (direct, results))] for m in NAMES if m in results]
-    columns = ["method", "seconds to save", "with `AsyncCheckpointIO`"]
-    return Table(columns, rows, f"{COMMAND} background --size 10", _machine(results), "one run each")
+    """Wall seconds that training waits for a save."""
+    results = _part("background")
+    rows = [[NAMES[m], _cell(results[m]["now_s"], 2), _cell(results[m]["later_s"], 2)] for m in NAMES if m in results]
+    columns, size = ["method", "seconds to save", "with `AsyncCheckpointIO`"], results["ddp"]["size"]
+    return Table(columns, rows, f"{COMMAND} background --size {size}", _machine(results), "one run each")
 
 
 def device() -> Table:
