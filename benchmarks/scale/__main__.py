@@ -6,6 +6,7 @@ device      counted bytes on an accelerator, with and without offload
 forecasts   the memory that `dopt describe` forecasts for each named method, and the counted peak
 loss        the loss of a small GPT with state in bfloat16 or divided inside sites
 frontier    whole runs of four ranks behind 1 Mbit/s, from the start to the exported model
+link        the bytes and the time of these runs on the virtual clock
 
 Results are merged into docs/results/scale.json, from which `python -m benchmarks.tables` draws the tables.
 """
@@ -74,8 +75,16 @@ def frontier(args: argparse.Namespace) -> Results:
         yield method, measure(method, args.steps)
 
 
+def link(args: argparse.Namespace) -> Results:
+    from benchmarks.scale.frontier import computed
+
+    for method in args.methods or ("last_round", "final_mean", "diloco"):
+        for steps in (args.steps, 5 * args.steps):
+            yield f"{method}/{steps}", computed(method, steps)
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (cost, background, device, forecasts, loss, frontier)}
+    parts = {part.__name__: part for part in (cost, background, device, forecasts, loss, frontier, link)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=list(parts))
     parser.add_argument("--methods", nargs="+", help="by default all of the part")

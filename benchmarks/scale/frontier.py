@@ -26,11 +26,13 @@ from benchmarks import torchft_diloco
 from benchmarks.ranks import interface, run_ranks
 from benchmarks.scale.forks import Result
 from lightning_dopt.export import export_checkpoint
+from lightning_dopt.forecast import forecast
 from lightning_dopt_command.slow import interface_bytes
 from recipes.llm import ByteGPT, TextFolder
 from recipes.llm.model import warmup_cosine
 
 RANKS, MBIT, ROUND, LR = 4, 1.0, 50, 3e-3
+STEP_SECONDS = 0.13
 STRATEGIES: dict[str, Callable[[], Any]] = {
     "alone": lambda: dopt.ReplicaStrategy(evaluate="local"),
     "last_round": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor", last_round=True),
@@ -50,6 +52,14 @@ def measure(method: str, steps: int) -> Result:
     if found is None:
         raise SystemExit(f"{method} has failed")
     return found
+
+
+def computed(method: str, steps: int) -> Result:
+    """Return the bytes and the virtual seconds of the same run with 130 ms per step, without training."""
+    shapes = {name: p.shape for name, p in ByteGPT(n_layer=4, n_head=4, n_embd=144, context=64).named_parameters()}
+    plan = dopt.plans.diloco(ROUND, outer_momentum=0.5) if method == "diloco" else STRATEGIES[method]().plan
+    cost = forecast(plan, RANKS, shapes, steps, dopt.Link(MBIT), STEP_SECONDS)
+    return {"sent": cost.total_bytes, "seconds": cost.total_seconds, "alone": steps * STEP_SECONDS}
 
 
 def _with_trainer(method: str, model: ByteGPT, data: TextFolder, steps: int, folder: str) -> None:

@@ -113,10 +113,12 @@ def device() -> Table:
 
 
 def forecasts() -> Table:
-    """Forecast and counted memory, by how far the peak of a whole run with AdamW would be off."""
+    """The methods with a forecast of memory that is off."""
     results = _part("forecasts")
     near = [name for name, r in results.items() if abs(r["forecast"] - r["counted"]) <= max(0.1 * r["counted"], 0.15)]
-    rows: list[list[object]] = [[f"{len(near)} methods within 10 % or 0.15 copies", None, None]]
+    rows: list[list[object]] = [
+        [f"{len(near)} of the {len(results)} measured are within 10 % or 0.15 copies", None, None]
+    ]
     rows += [[f"`{name}`", r["forecast"], r["counted"]] for name, r in results.items() if name not in near]
     return Table(["method", "forecast", "counted"], rows, f"{COMMAND} forecasts", "CPU", "none, the bytes are counted")
 
@@ -130,8 +132,24 @@ def loss() -> Table:
             *(", ".join(f"{value:.4f}" for value in results[method][name]) for name in ("plain", "lean")),
         ]
         for method in OPTIONS
+        if method in results
     ]
-    return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "seeds 0 and 1")
+    return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "one seed")
+
+
+def link() -> Table:
+    """The runs behind 1 Mbit/s on the virtual clock."""
+    rows = []
+    for name, result in sorted(_part("link").items(), key=lambda item: (item[1]["alone"], item[1]["seconds"])):
+        method, steps = name.split("/")
+        figures = (
+            _cell(result["sent"] / 1e6),
+            _cell(result["seconds"], 0),
+            _cell(result["seconds"] / result["alone"], 2),
+        )
+        rows.append([RUNS.get(method, "DiLoCo in float32"), steps, *figures])
+    columns = ["method", "steps", "MB per rank", "seconds", "times the run without communication"]
+    return Table(columns, rows, f"{COMMAND} link", "none, the figures are computed", "none")
 
 
 def frontier() -> Table:
