@@ -184,7 +184,7 @@ def test_every_page_is_in_the_menu() -> None:
         return [p for child in (node.values() if isinstance(node, dict) else node) for p in pages(child)]
 
     notebooks = [str(path.relative_to(DOCS)) for path in DOCS.glob("notebooks/*.ipynb")]
-    assert set(pages(SITE["nav"])) >= {*notebooks, *(str(p.relative_to(DOCS)) for p in PAGES)}
+    assert sorted(pages(SITE["nav"])) == sorted([*notebooks, *(str(p.relative_to(DOCS)) for p in PAGES)])
 
 
 def public() -> set[str]:
