@@ -96,7 +96,7 @@ def text() -> str:
 def _built_in(base: type) -> dict[str, type]:
     """Return the subclasses in the base's own module or folder: which others exist depends on what has been imported."""
     home = base.__module__.split(".")[:2]
-    found = sorted(classes_of(base).items())
+    found: list[tuple[str, type]] = sorted(classes_of(base).items())
     return {name: cls for name, cls in found if cls is not base and cls.__module__.split(".")[:2] == home}
 
 

@@ -70,7 +70,7 @@ def _sum(words: Tensor, device: torch.device) -> Tensor:
             parts.append(torch.dot(_mixed(part, scratch[: part.numel()]), within[: part.numel()]))
         return (torch.stack(parts) * tiles).sum()
     sums = []
-    for part in words.split(_TILES * _TILE):
+    for part in torch.split(words, _TILES * _TILE):
         filled = torch.nn.functional.pad(_mixed(part), (0, -part.numel() % _TILE))
         sums.append(filled.view(-1, _TILE).mul_(within).sum(1))
     return (torch.cat(sums) * tiles).sum()

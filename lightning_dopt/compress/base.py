@@ -142,7 +142,7 @@ class Compressor(Codec):
         """Combine the :meth:`coefficients` of weighted messages, times ``scale``, and add the tensor with the result to ``out``."""
         decode = partial(self.coefficients, shape=out.shape, dtype=out.dtype, seed=seed)
         first = decode(messages[0][1])  # the others are decoded one at a time, for memory
-        vectors = [first.detach, *(partial(decode, payload) for _, payload in messages[1:])]
+        vectors: list[Callable[[], Tensor]] = [first.detach, *(partial(decode, payload) for _, payload in messages[1:])]
         self.add_coefficients(combined(rule, [weight for weight, _ in messages], vectors, scale, first), out)
 
     def roundtrip(self, x: Tensor, seed: int = 0) -> Tensor:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_dopt._earlier.options import of_exact
@@ -77,7 +78,7 @@ class _BoundExactDiffusion(BoundDisplacement):
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         length = 2**18 if sent.is_cpu else 2**22  # no difference as large as the model
-        for state, now, then in zip(*(v.split(length) for v in (self.of(lane), lane.live, sent)), strict=True):
+        for state, now, then in zip(*(torch.split(v, length) for v in (self.of(lane), lane.live, sent)), strict=True):
             state.add_(now - then, alpha=1.0 / steps)
 
 

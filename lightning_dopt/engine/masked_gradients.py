@@ -76,7 +76,7 @@ class MaskedGradients:
                         hooks[key] = _Watched(hook, accumulated, partial(self._compare, name))
                         self._undo.append(partial(_unwrap, hooks, key))
             if self._until_step:
-                handle = parameter.register_post_accumulate_grad_hook(_Noting(self._after_backward, name))
+                handle = parameter.register_post_accumulate_grad_hook(_Noting(self._after_backward, name))  # type: ignore[no-untyped-call]
                 self._undo.append(handle.remove)
 
     def _compare(self, name: str, before: Tensor, after: Tensor) -> None:

@@ -33,4 +33,4 @@ class Storage:
 
 def parts(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Iterate over the same stretches of vectors of equal length, :data:`PART` elements at a time."""
-    return zip(*(vector.split(PART) for vector in vectors), strict=True)
+    return zip(*(torch.split(vector, PART) for vector in vectors), strict=True)

@@ -30,7 +30,7 @@ def weighted_in_place(got: Mapping[int, Tensor], weights: Mapping[int, float], m
     """:func:`weighted` into this rank's own message, in parts that stay in cache."""
     length, size = PART // 8 if message.is_cpu else 4 * PART, message.itemsize
     scratch = message.new_empty(min(length, message.numel()))
-    for k, part in enumerate(message.split(length)):
+    for k, part in enumerate(torch.split(message, length)):
         those = {j: payload[k * length * size :][: part.nbytes] for j, payload in got.items()}
         part.copy_(weighted(those, weights, scratch[: len(part)]))
     return message

@@ -76,7 +76,7 @@ def _by_eigenvectors(tall: Tensor) -> Tensor:
     In float64 the squares resolve smaller singular values than a decomposition of ``M`` in float32 does.
     """
     gram = tall.new_zeros(tall.shape[1], tall.shape[1], dtype=torch.float64)
-    for rows in tall.split(max(1, 2**20 // tall.shape[1])):
+    for rows in torch.split(tall, max(1, 2**20 // tall.shape[1])):
         wide = rows.double()
         gram.addmm_(wide.T, wide)
     squares, v = torch.linalg.eigh(gram)

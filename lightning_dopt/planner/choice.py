@@ -123,7 +123,8 @@ def choose_for(
     found = sorted((candidate(*call, run) for call in wanted), key=lambda each: each.expected_seconds)
     allowed = found
     rules: list[Objection] = [objection or (lambda _: None), _unmeasured, lambda each: _too_lossy(each, max_loss)]
-    for rule in [*rules, lambda each: _too_large(each, run)]:
+    rules.append(lambda each: _too_large(each, run))
+    for rule in rules:
         reasons = {each.name: reason for each in allowed if (reason := rule(each))}
         if len(reasons) < len(allowed):  # if nothing fits, the choice still says which messages suit the link
             allowed = [each for each in allowed if each.name not in reasons]

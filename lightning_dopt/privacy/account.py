@@ -64,7 +64,7 @@ class Account:
         run = loaded["run"] if loaded is not None and loaded["run"] else trainer.strategy.broadcast(Journal.new_run())
         journal = self._journal = Journal(trainer.global_rank, run)
         savers = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
-        folders = [str(folder) for folder in savers if folder and not trainer.fast_dev_run]
+        folders = [str(folder) for folder in savers if folder and not trainer.fast_dev_run]  # type: ignore[attr-defined]
         resumed = [folder_of(trainer.ckpt_path)] if loaded is not None and trainer.ckpt_path else []
         if loaded is not None:
             self._recover(trainer, loaded, journal.read([*resumed, *folders, *_local(loaded["folders"])]))
@@ -170,7 +170,7 @@ def steps_left(trainer: Trainer, index: int, poisson: bool, counted: bool) -> fl
     batches, windows = int(trainer.num_training_batches), trainer.accumulate_grad_batches
     left = math.inf
     if trainer.max_epochs not in (None, -1):
-        left = (trainer.max_epochs - trainer.current_epoch) * batches - index  # type: ignore[operator]
+        left = (trainer.max_epochs - trainer.current_epoch) * batches - index
     if trainer.max_steps != -1:
         epochs, steps = divmod(trainer.max_steps - trainer.global_step + index // windows, -(-batches // windows))
         left = min(left, epochs * batches + steps * windows - index)

@@ -30,7 +30,7 @@ class Backward:
     def loss(self, value: Tensor, gradients: Named) -> Tensor:
         """Return a loss with this value and these gradients, which is connected to no sample."""
         self._expected = {name: gradients[name].to(p.dtype) for name, p in self._parameters.items()}
-        loss: Tensor = _Given.apply(value.detach(), list(self._expected.values()), *self._parameters.values())  # type: ignore[no-untyped-call]
+        loss: Tensor = _Given.apply(value.detach(), list(self._expected.values()), *self._parameters.values())
         return loss
 
     def _accept(self, name: str, arriving: tuple[Tensor | None, ...]) -> None:

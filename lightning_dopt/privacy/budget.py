@@ -85,7 +85,7 @@ class SharedHistory:
     ROWS = 256
 
     def __init__(self) -> None:
-        self._table = torch.zeros(self.ROWS, 3, dtype=torch.float64, device="cpu").share_memory_()
+        self._table = torch.zeros(self.ROWS, 3, dtype=torch.float64, device="cpu").share_memory_()  # type: ignore[no-untyped-call]
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._table = state["_table"].share_memory_()  # a copy is in private memory

@@ -56,7 +56,7 @@ class Sampling:
         self.origins = origins(self.dataset, getattr(self.sampler, "indices", None))
         if self.poisson and self.sampler.batch_size != self.batch_size:
             raise ValueError(f"PoissonSampler(batch_size={self.sampler.batch_size}): the loader has {self.batch_size}")
-        if any(len(indices.unique()) < len(indices) for indices in self.origins.values()):
+        if any(len(torch.unique(indices)) < len(indices) for indices in self.origins.values()):
             raise ValueError("DifferentialPrivacy: the training set holds a sample twice; use each index once")
         self._firsts: tuple[Tensor, Tensor] | None = None
 

@@ -66,7 +66,7 @@ def _late(log: Log) -> int:
 def _has_checkpoint(run: Log, log: Log) -> bool:
     """Check whether the log started from a checkpoint in a folder of the run, wherever the logs have been moved."""
     parts = Path(log.settings.checkpoint).parts
-    return any(folder.parts[-2:] in pairwise(parts) for folder in run.folders)
+    return any(folder.parts[-2:] in set(pairwise(parts)) for folder in run.folders)
 
 
 def _continues(run: Log, log: Log) -> bool:

@@ -147,7 +147,7 @@ class Gather(torch.autograd.Function):
         return route.joined(own, route.share(own)())
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:  # type: ignore[override]
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
         """See the class."""
         route: Route = ctx.route
         if ctx.same_use:

@@ -190,7 +190,7 @@ class SequenceSplit:
         if (query.shape[-2], key.shape[-2]) != (own, own):
             self._refuse(self._block or 0, "attends to another sequence, a window or a cache; use another strategy")
         both = self._context(torch.cat([key, value], -1), segments, is_causal)
-        key, value = both.split([key.shape[-1], value.shape[-1]], -1)
+        key, value = torch.split(both, [key.shape[-1], value.shape[-1]], -1)
         if attn_mask is not None and attn_mask.shape[-2] == segments.length:
             attn_mask = segments.cut(attn_mask, -2)
         if is_causal and segments.rank:

@@ -146,7 +146,7 @@ def before_numbers(convert: Callable[[Any], Any]) -> None:
 
     def converting(usual: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def number(tensor: Any) -> Any:
-            with torch._C._PreserveDispatchKeyGuard():  # type: ignore[attr-defined]
+            with torch._C._PreserveDispatchKeyGuard():
                 for key in ("Python", "PythonTLSSnapshot"):  # ``torch.tensor([...])`` turns tensor subclasses off
                     torch._C._dispatch_tls_set_dispatch_key_excluded(getattr(torch._C.DispatchKey, key), False)
                 return usual(convert(tensor))

@@ -136,7 +136,8 @@ class UnitAgreement:
         dist.all_reduce(extremes, dist.ReduceOp.MAX, self.group)
         outside.count_all_reduce(extremes.nbytes, self.group)
         high, low = extremes.tolist()
-        return None if high == ~low else [Need(*theirs) for theirs in plain.all_gather(tuple(need), self.group)]
+        own: tuple[Any, ...] = tuple(need)
+        return None if high == ~low else [Need(*theirs) for theirs in plain.all_gather(own, self.group)]
 
     def _run_all(self, needs: list[Need], own: Need | None, gather: Callable[[], None] | None) -> None:
         """Run every collective that a rank needs, in the same order on all ranks."""
@@ -196,7 +197,7 @@ class UnitAgreement:
         message = torch.cat(columns, 1)
         total = message.new_empty(message.shape[1])
         _private.collectives_of(unit)[1](total, message.view(-1), group, dist.ReduceOp.SUM)
-        for k, mean in zip(used, total.div_(size).split([c.shape[1] for c in columns]), strict=True):
+        for k, mean in zip(used, torch.split(total.div_(size), [c.shape[1] for c in columns]), strict=True):
             local = parameters[k].to_local()
             self._received.append((parameters[k], mean[: local.numel()].view(local.shape)))
 

@@ -88,8 +88,10 @@ class Closer:
                     await self._checks[offer.site, offer.step]
             return record
         finally:
-            for task in (*tasks, *self._checks.values()):
+            for task in tasks:
                 task.cancel()
+            for check in self._checks.values():
+                check.cancel()
 
     async def _wait(self, uploaded: asyncio.Future[None]) -> Record:
         wait = Reminder(self.client.warn, max(30.0, self.timing.round + 2 * self.timing.grace))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import glob
+from typing import Any
 
 from torch import nn
 
@@ -52,6 +53,7 @@ def with_dense_tables(plan: Plan, module: nn.Module, begun: str | None = None) -
     wider = "|".join([hidden, *map(glob.escape, missed)])
     patterns = {hidden: wider, hidden[1:]: wider[1:]}
     changed = copy.deepcopy(plan)
-    for part in (*(sync.what for sync in changed), *(c for c in changed.corrections if isinstance(c, MatrixStep))):
+    parts: list[Any] = [sync.what for sync in changed]
+    for part in parts + [c for c in changed.corrections if isinstance(c, MatrixStep)]:
         part.match = patterns.get(part.match, part.match)
     return changed

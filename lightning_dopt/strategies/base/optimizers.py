@@ -164,7 +164,7 @@ class CopiesOfWeights:
         Returns:
             The states that the changed optimizers had before, which a resumed run needs.
         """
-        own = {}
+        own: dict[Optimizer, State] = {}
         device = engine.flat.lanes[0].live.device
         for optimizer in self.optimizers:
             if engine.world.size == 1 or type(optimizer).__module__.startswith(_WITHOUT_COPIES):

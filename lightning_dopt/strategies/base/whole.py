@@ -135,7 +135,7 @@ def give_memory(tensor: Tensor, device: torch.device) -> None:
     """Give a parameter or buffer on the meta device uninitialized memory. It stays the same object."""
     empty = torch.empty_like(tensor, device=device)
     is_parameter = isinstance(tensor, nn.Parameter)
-    torch.utils.swap_tensors(tensor, nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty)
+    torch.utils.swap_tensors(tensor, nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty)  # type: ignore[no-untyped-call]
 
 
 def broadcast_into(tensor: Tensor, source: int, group: dist.ProcessGroup | None = None) -> None:
@@ -168,7 +168,7 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
         SyncError: some have not come within ``timeout``.
     """
     store, rank = default_store(), dist.get_rank()
-    late = dist.get_process_group_ranks(group or dist.group.WORLD)  # type: ignore[arg-type]
+    late = dist.get_process_group_ranks(group or dist.group.WORLD)
     if store is None or len(late) == 1:
         return
     keys = {other: f"lightning_dopt/{what}/{late[0]}-{late[-1]}/{other}" for other in late}

@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -77,7 +77,7 @@ class Absent(Tensor):
         return self._copy(made.expand(self.shape)) if isinstance(made, Tensor) else made
 
     def _copy(self, tensor: Tensor) -> Absent:
-        made = cast(Absent, tensor.detach().as_subclass(Absent))
+        made = tensor.detach().as_subclass(Absent)
         made.model_name = self.model_name
         return made
 
@@ -88,7 +88,7 @@ class _AbsentParameter(Absent, nn.Parameter):
 
 def _mind_gradient(name: str, frame: FrameType | None) -> None:
     """Object if the code in ``frame`` takes this rank's gradients for all. Optimizers must find none, and skip the parameter."""
-    callers = []
+    callers: list[Any] = []
     while frame is not None and len(callers) < 5:
         callers.append(frame.f_code.co_name)
         frame = frame.f_back

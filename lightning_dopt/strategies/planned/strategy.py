@@ -223,7 +223,7 @@ class PlannedStrategy(ReplicaStrategy):
         trainer, module = self._trainer, self._module
         update = evidence.UPDATE * facts.trained_bytes(module) / self._copy_speed
         times = [each + update for each in self._steps.seconds(trainer.accumulate_grad_batches)]
-        own = {
+        own: dict[str, Any] = {
             "times": times if self.step_seconds is None else [self.step_seconds],
             "backward": median(self._steps.backward[1:] or self._steps.backward),
             "copy_speed": self._copy_speed,

@@ -192,7 +192,7 @@ class ReplicaCheckpoints:
                 own = self._own_state()
                 mine = _private.dump_checkpoint(s.lightning_module.trainer)  # type: ignore[union-attr]
                 mine = _private.with_weights(mine, own.pop("state_dict"))
-                return copied({**mine, replica_files.KEY: own}, "cpu")  # type: ignore[no-any-return]
+                return copied({**mine, replica_files.KEY: own}, "cpu")
         finally:
             self._alone = False
 
@@ -315,7 +315,7 @@ def _origins(checkpoint: State, given: State) -> dict[Hashable, str]:
     """
     weights = {name: value for name, value in given.items() if isinstance(value, Tensor)}
     origins = {tensors.place(value): name for name, value in weights.items()}
-    model = checkpoint.get("current_model_state", checkpoint["state_dict"])
+    model: Any = checkpoint.get("current_model_state", checkpoint["state_dict"])
     others = {n: v for n, v in model.items() if isinstance(v, Tensor) and tensors.place(v) not in origins}
     origins |= {tensors.place(value): name for name, value in others.items() if name in weights}
     new = [value for name, value in others.items() if name not in weights]

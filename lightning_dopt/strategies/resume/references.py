@@ -47,7 +47,7 @@ class Contents:
             if flat is None or flat.nbytes < SMALLEST or SECRET in path or tensors.place(tensor) in self._parts:
                 continue
             cut = tensor.dim() == 1 and len(flat) in self.cuts and path[0] != KEY  # there they are parts already
-            parts = flat.split(self.cuts[len(flat)]) if cut else [flat]
+            parts = torch.split(flat, self.cuts[len(flat)]) if cut else [flat]
             self._parts[tensors.place(tensor)] = [(part, _digest(part)) for part in parts]
 
     def __iter__(self) -> Iterator[tuple[Tensor, int]]:
@@ -148,7 +148,7 @@ class Completion:
         for entry in self._references:
             tensor = self._joined(entry["parts"]).as_strided(entry["shape"], entry["stride"])
             values |= {tuple(path): tensor for path in entry.get("paths", ())}
-        return _filled(state, values) if values else state  # type: ignore[no-any-return]
+        return _filled(state, values) if values else state
 
     def _joined(self, parts: list[Tensor | int]) -> Tensor:
         first = parts[0]

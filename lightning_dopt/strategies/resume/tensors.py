@@ -63,7 +63,8 @@ def elements(tensor: Tensor) -> Tensor | None:
     if not _ordinary(tensor) or tensor.requires_grad or vars(tensor):
         return None
     if not tensor.is_contiguous():
-        tensor = tensor.permute(sorted(range(tensor.dim()), key=lambda dim: -tensor.stride(dim)))
+        strides = tensor.stride()
+        tensor = tensor.permute(sorted(range(len(strides)), key=lambda dim: -strides[dim]))
     return tensor.view(-1) if tensor.is_contiguous() else None
 
 

@@ -126,7 +126,7 @@ class ShardedCheckpoints:
             s.steps = int(entry["steps"])
             s.ledger.load_state_dict(entry["ledger"])
         self.trained = False
-        if s.lightning_module.trainer.state.fn == TrainerFn.FITTING:
+        if s._trainer.state.fn == TrainerFn.FITTING:
             self._restore_own(replace(main, read=s.checkpoint_io.load_checkpoint), entry, checkpoint)
         return checkpoint
 

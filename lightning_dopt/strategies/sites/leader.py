@@ -75,7 +75,7 @@ class Leader:
         """
         self._signaled_at = None
         if self.background is None:
-            return self._follow()  # type: ignore[no-any-return]
+            return self._follow()
 
         async def outcome() -> tuple[Any, Exception | None]:
             try:
@@ -89,7 +89,7 @@ class Leader:
             self._order("raise", (kind, str(error)))
             raise error
         self._order("return", result)
-        return result  # type: ignore[no-any-return]
+        return result
 
     async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
         """See ``Weights``."""
