@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt.lightning import Trainer
-from lightning_dopt.strategies import PlannedStrategy, SiteStrategy, SlowLinkStrategy
+from lightning_dopt.strategies import PlannedStrategy, ShardedSiteStrategy, SiteStrategy, SlowLinkStrategy
 
 
 def rate_factor(trainer: Trainer) -> float:
@@ -14,7 +14,7 @@ def rate_factor(trainer: Trainer) -> float:
     ``docs/measurements/slow_links.md``.
     """
     strategy = trainer.strategy
-    if isinstance(strategy, SiteStrategy):  # their number is not known, and changes
+    if isinstance(strategy, SiteStrategy | ShardedSiteStrategy):  # their number is not known, and changes
         return 2.0
     if not isinstance(strategy, SlowLinkStrategy):
         return 1.0

@@ -131,7 +131,9 @@ def measure(text: Path) -> dict[str, Any]:
             )
         counted = [offer for record in asyncio.run(_records()) for offer in record.counted]
         assert len({offer.site for offer in counted}) == 4, "a start of a site was never counted"
-        samples = sum(offer.samples for offer in counted) / 2  # each sample counts in both fragments
+        samples = (
+            sum(offer.samples for offer in counted if offer.samples > 1) / 2
+        )  # each sample counts in both fragments
         ours, steps = _loss(folder / "sites", tokens), round(samples / 2 / BATCH)
         print(f"sites: {samples} samples, loss {ours:.4f}", flush=True)
         ddp = _start(

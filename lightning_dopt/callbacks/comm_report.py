@@ -12,7 +12,7 @@ from lightning_dopt.lightning import Callback, LightningModule, Trainer, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sites import SiteStrategy
+from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
 
 
 class CommReport(Callback):
@@ -47,7 +47,7 @@ class CommReport(Callback):
         self._started, self._before = time.monotonic() - self._before, 0.0
         strategy = trainer.strategy
         plan = strategy.plan if isinstance(strategy, ReplicaStrategy) else None
-        plan = strategy.between if isinstance(strategy, SiteStrategy) else plan
+        plan = strategy.between if isinstance(strategy, SiteStrategy | ShardedSiteStrategy) else plan
         facts = {
             "strategy": repr(plan) if plan is not None else type(strategy).__name__,
             "world_size": trainer.world_size,

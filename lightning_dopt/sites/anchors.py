@@ -69,13 +69,13 @@ class Anchor:
         for residual in self.residuals.values():
             residual.zero_()
 
-    def step(self, direction: Tensor) -> None:
-        """Take the outer step with the combined changes of a round."""
+    def step(self, direction: Tensor, plain: bool = False) -> None:
+        """Take the outer step with the combined changes of a round; ``plain`` moves to the mean of the sites instead."""
         if self.fragment.buffers:  # constants stay exact, although weights of thirds are rounded
             stays = direction.isclose(self.values, 4 * torch.finfo(direction.dtype).eps, 0.0)
             self.values.copy_(self.values.where(stays | ~(self.values + direction).isfinite(), direction))
             return
-        if self.optimizer is None:
+        if self.optimizer is None or plain:
             self.values.sub_(direction)
             return
         for view, field in zip(self._views, self.fragment.fields, strict=True):

@@ -172,6 +172,11 @@ class Record:
     """The closer's wall clock, only for ``dopt status``."""
     digest: str = field(default="", compare=False)
 
+    @property
+    def is_tail(self) -> bool:
+        """Whether training has ended before this round. It takes the plain mean: no later step would undo an overshoot."""
+        return self.reached < self.step
+
     @cached_property
     def counted(self) -> list[Offer]:
         """The offers with a weight."""

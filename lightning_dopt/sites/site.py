@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from lightning_dopt.apply import Replace
+from lightning_dopt.apply import Lerp, Replace
 from lightning_dopt.sites import joining, log, snapshots, trees
 from lightning_dopt.sites.anchors import Anchor
 from lightning_dopt.sites.client import each, now
@@ -281,7 +281,7 @@ class Site:
             task.cancel()
 
     async def _flush(self) -> None:
-        """Offer in the next round of each fragment, as a slow site that skips the rest would."""
+        """Offer in the next round of each fragment, which takes the mean of the sites if all have ended."""
         self.end = min(self.end, self.step)
         if self._pending is not None:
             await self._apply()
@@ -294,7 +294,9 @@ class Site:
 
     def _unsent(self, step: int) -> bool:
         """Return whether this site, at its end, has to take part in the round at a step."""
-        others_may = self.step > self.member.start and step < self.step + self.layout.period and not self.head.last
+        keeps_own = any(isinstance(fragment.merge, Lerp) for fragment in self.layout.fragments)
+        last = self.step + self.layout.period - (0 if keeps_own else 1)
+        others_may = self.step > self.member.start and step <= last and not self.head.last
         return others_may or any(work.samples for work in self.work.values())
 
     async def _ensure_snapshot(self) -> None:
@@ -325,6 +327,10 @@ class Site:
         if self._watch is not None:
             self._watch.cancel()
         work = self.work[due[0]]
+        if (
+            self._seconds and not work.samples and isinstance(due[0].merge, Lerp)
+        ):  # it has kept a part of its own weights
+            work = Work(1.0, self.layout.period)
         self.work |= {fragment: Work() for fragment in due}
         offer = Offer(
             site=self.member.site,

@@ -52,7 +52,7 @@ def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
 
 
 @pytest.mark.trainer
-@pytest.mark.parametrize("recipe", ["llm", "llm with LoRA", "vision"])
+@pytest.mark.parametrize("recipe", ["llm", "llm with LoRA, sharded", "vision"])
 def test_a_recipe_takes_an_address_continues_at_another_site_and_exports(recipe, tmp_path):
     for package in ("timm",) if recipe == "vision" else ("transformers", "peft"):
         pytest.importorskip(package)
@@ -65,17 +65,21 @@ def test_a_recipe_takes_an_address_continues_at_another_site_and_exports(recipe,
         tasks._write_llama(tmp_path)
         words = ["llm/finetune", f"--model.name={tmp_path}/model", f"--data.path={tmp_path}/texts.jsonl"]
         words += ["--model.samples=0", f"--model.lora={2 * ('LoRA' in recipe)}"]
+    ranks, inside = (2, "sharded") if "sharded" in recipe else (1, "ddp")
+    words.append(f"--trainer.devices={ranks}")
 
     def sites(rank):
         for name, steps in (("a", 2), ("b", 4)):
-            os.makedirs(tmp_path / name)
+            os.makedirs(tmp_path / name, exist_ok=True)
             os.chdir(tmp_path / name)
-            site = [f"--trainer.strategy={tmp_path}/run", f"--trainer.strategy.name={name}", "--trainer.devices=1"]
+            site = [f"--trainer.strategy={tmp_path}/run", f"--trainer.strategy.name={name}"]
+            site.append(f"--trainer.strategy.inside={inside}")
             main(["fit", "-c", *words, *site, f"--trainer.max_steps={steps}", "--trainer.enable_progress_bar=false"])
-        main(["export", str(tmp_path / "run"), str(tmp_path / "of_run")])
-        main(["export", str(next(Path().rglob("last.ckpt"))), str(tmp_path / "of_checkpoint")])
+        if rank == 0:
+            main(["export", str(tmp_path / "run"), str(tmp_path / "of_run")])
+            main(["export", str(next(Path().rglob("last.ckpt"))), str(tmp_path / "of_checkpoint")])
 
-    on_ranks(sites, 1, 110.0)
+    on_ranks(sites, ranks, 110.0)
     assert {o["name"] for record in records(files(tmp_path / "run")) for o in record["counted"]} == {"a", "b"}
     assert set(os.listdir(tmp_path / "of_run")) == set(os.listdir(tmp_path / "of_checkpoint"))
     ours, theirs = (load_file(next((tmp_path / f).glob("*.safetensors"))) for f in ("of_run", "of_checkpoint"))

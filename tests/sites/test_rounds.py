@@ -136,10 +136,24 @@ def test_steps_after_the_last_round_count_and_a_longer_run_continues(name):
     first, later, longer = run_virtually(story())
     for fragment in run.layout.fragments:
         offers = [o for r in run.records if fragment.sync.when.due(r["step"]) for o in r["counted"]]
+        offers = [offer for offer in offers if offer["samples"] > 1]  # 1 is the weight of the last mean
         assert sum(offer["samples"] for offer in offers) == 4 * (2 * 10 + 1)
     assert torch.equal(flat(first[0]), flat(later))
     assert "later" not in run.busy
     assert longer.step == longer.head.reached == 11
+
+
+@pytest.mark.parametrize(("plan", "steps"), [(DILOCO, 10), (plans.slow_link(4, codec=dopt.Identity()), 12)])
+def test_a_run_ends_with_the_mean_of_the_sites_as_replicas_do(plan, steps):
+    def backward(rank, replica, step):
+        for name, tensor in replica.items():
+            tensor.grad = gradient(rank, name, tensor.detach(), step)
+
+    simulation = dopt.Simulation(plan, 3, lambda _: start(), backward, lambda ps: torch.optim.SGD(ps, lr=0.1))
+    simulation.run(steps).finish()
+    sites = run_virtually(Run(plan, steps).together(3))
+    mean = {name: simulation.stacked(name).mean(0) for name in start()}
+    torch.testing.assert_close(sites[0].anchors(), mean, rtol=0, atol=1e-6)
 
 
 def test_the_transfer_runs_during_training():
@@ -539,7 +553,7 @@ def test_files_of_others_are_not_taken_for_a_run():
     ("plan", "said"),
     [
         (plans.diloco(4, codec=dopt.ErrorFeedback(dopt.LowRank(2))), "several sums"),
-        (plans.diloco(4).storing(state_dtype="bfloat16"), "use 'float32'"),
+        (dopt.Plan(plans.diloco(4).syncs, state_dtype="bfloat16"), "use 'float32'"),
         (plans.diloco(4, topology=dopt.Ring()), "Complete"),
         (dopt.Plan([dopt.Sync(dopt.Every(4), dopt.Parameters("h.0.*"), "delta")]), "'h.1.w' is in 0 syncs"),
     ],

@@ -257,6 +257,12 @@ def test_a_checkpoint_ahead_of_the_run_is_refused_and_starts_a_new_one(tmp_path)
     assert [record["step"] for record in records(files(tmp_path / "new"))] == [12, 15]
 
 
+def test_a_sharded_site_is_not_taken_for_replicas():
+    strategy = dopt.SiteStrategy("/nowhere", inside="sharded")
+    assert isinstance(strategy, dopt.ShardedStrategy)
+    assert not isinstance(strategy, dopt.ReplicaStrategy)
+
+
 def test_fast_dev_run_leaves_the_store_alone(tmp_path):
     alone(tmp_path / "run", Regressor(), fast_dev_run=True)
     assert not (tmp_path / "run").exists()

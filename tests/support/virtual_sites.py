@@ -256,7 +256,7 @@ def replayed(objects, lr, momentum):
                 message = load(content(objects, f"data/{offer['step']:010}/{offer['site']}/0"))["0"]
                 change += offer["weight"] * message.view(torch.float32).double()
             velocity = momentum * velocity + change
-            anchor = anchor - lr * (change + momentum * velocity)
+            anchor = anchor - (lr * (change + momentum * velocity) if record["reached"] == record["step"] else change)
         anchors[record["step"]] = anchor
     return anchors
 

@@ -38,6 +38,8 @@ T = TypeVar("T")
 LABEL = "store"
 """Entry of the ledger."""
 GOODBYE_SECONDS = 5.0
+ADVICE_SECONDS = 120.0
+"""Time that a site must have waited before it advises longer rounds."""
 
 
 class SiteRounds(Callback):
@@ -68,7 +70,7 @@ class SiteRounds(Callback):
         self._run: Any = run
         self.active = False
         """Whether the site has joined, and has not finished."""
-        self._has_jumped = False
+        self._has_jumped = self._told = False
         self._frozen = ""
         self._counted = self._planned = self._next_sync = -1
         self._samples: Tensor | float = 0.0
@@ -114,6 +116,7 @@ class SiteRounds(Callback):
         with self._copies_follow():
             state = self._run(partial(self._join, own, trainer.global_step))
         self.active = True
+        self._joined, self._waited_before = time.perf_counter(), self._ledger.entry(LABEL).stall_s
         if state["created"]:
             self._store_constants()
         began = 0 if state["step"] == state["start"] else state["step"]
@@ -206,10 +209,20 @@ class SiteRounds(Callback):
         with self._copies_follow():
             state = self._run(make)
         self._ledger.stalled(LABEL, time.perf_counter() - began)
+        self._tell_of_waiting()
         if state["spoiled"]:  # its moments are not finite either
             for optimizer in self._copies.optimizers:
                 optimizer.state.clear()
         self._follow(state)
+
+    def _tell_of_waiting(self) -> None:
+        waited, passed = self._ledger.entry(LABEL).stall_s - self._waited_before, time.perf_counter() - self._joined
+        if waited > max(ADVICE_SECONDS, passed / 3) and not self._told:
+            self._told = True
+            rank_zero_warn(
+                f"{OWNER}: this site has waited for rounds {waited / passed:.0%} of the time; `dopt tune --store s3` tells how "
+                "long rounds should be for its link"
+            )
 
     async def _synced(self, ends: bool) -> dict[str, Any]:
         if ends:

@@ -49,8 +49,6 @@ T = TypeVar("T")
 
 STORE, SITE = "DOPT_STORE", "DOPT_SITE"
 """The variables with the default address and name of a site."""
-SYNC_EVERY = 32
-"""Steps in a round of the default plan."""
 
 
 class SiteResume(ExactResume):
@@ -99,7 +97,7 @@ class AtSite(BaseStrategy):
         precision_plugin: Precision | None = None,
     ) -> None:
         self.url = check_url(url if url is not None else os.environ.get(STORE), OWNER)
-        given = plans.slow_link(SYNC_EVERY) if plan is None else plan
+        given = plans.slow_link() if plan is None else plan
         self.between: Plan = as_part(OWNER, "plan", given, Plan, plans.published())
         """The plan between the sites."""
         check_plan(self.between)
@@ -278,7 +276,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     Args:
         url: A folder, or ``s3://``, ``gs://`` or ``az://`` with a bucket and a path; ``None`` reads ``DOPT_STORE``.
         plan: What sites exchange: changes of the parameters over ``Complete()``, with one period, such as ``plans.diloco()``,
-            ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link(32)``.
+            ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link()``.
         inside: How the ranks of this site train: ``"ddp"`` averages gradients in every step, ``"sharded"`` is FSDP2.
         name: Of this site, unique among the running ones; ``None`` reads ``DOPT_SITE``, or takes the host's name.
         min_sites: Sites that must have offered before this one closes a round.
@@ -344,9 +342,6 @@ class ShardedSiteStrategy(AtSite, ShardedStrategy):
         if "between" in sharding:
             raise ValueError(f"{OWNER}(sharding={sharding!r}): a site has one replica; make each node a site instead")
         return sharding
-
-
-SiteStrategy.register(ShardedSiteStrategy)
 
 
 def _host_name() -> str:
