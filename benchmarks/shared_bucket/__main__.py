@@ -15,7 +15,6 @@ PARTS = {
     "kills": "the virtual clock",
     "faults": "the virtual clock",
     "hostile": "the virtual clock, a CPU",
-    "chaos": "two virtual CPU cores, shared with other jobs; SeaweedFS 4.18",
     "hardware": "one x86 CPU with and without its vector instructions",
 }
 """With their hardware."""

@@ -21,7 +21,6 @@ from lightning_dopt.sites.layout import PIECES
 from lightning_dopt.sites.stores import FolderStore
 from lightning_dopt.sites.virtual import VirtualStore, run_virtually
 from tests.sites.test_faults import schedule
-from tests.support import real_sites, s3
 from tests.support.virtual_sites import Run, start, until_killed, useful_time
 
 Result = dict[str, Any]
@@ -92,19 +91,6 @@ def faults() -> Result:
     deaths, rounds = map(sum, zip(*runs, strict=True))
     rows = [[f"{len(runs):,}", f"{rounds:,}", f"{deaths:,}", 0]]
     return {"columns": ["schedules", "rounds", "deaths", "rounds with two histories"], "rows": rows, "spread": _EXACT}
-
-
-def chaos() -> Result:
-    assert not s3.MISSING, s3.MISSING
-    with tempfile.TemporaryDirectory() as one, tempfile.TemporaryDirectory() as other:
-        rows = [["folder", 30, real_sites.chaos(f"{one}/run", None, Path(one), 30), 0]]  # it asserts one history
-        with s3.server(Path(other, "s3")) as port:
-            rows.append(["S3", 30, real_sites.chaos(f"s3://{s3.BUCKET}/run", s3.options(port), Path(other), 30), 0])
-    return {
-        "columns": ["store", "attacks", "rounds", "rounds with two histories"],
-        "rows": rows,
-        "spread": "one run each",
-    }
 
 
 def _bytes_loss(tensors: dict[str, torch.Tensor], text: torch.Tensor, count: int, seed: int) -> torch.Tensor:

@@ -162,7 +162,9 @@ def test_the_transfer_runs_during_training():
         stores = [VirtualStore(run.bucket, up=2e4, size=lambda k, n: 1e5 * k.startswith("data/")) for _ in range(2)]
         return run_virtually(run.together(2, store=stores))[0].ended_at
 
-    assert seconds(plans.streaming_diloco(20, 1, 8, codec=dopt.Identity())) < 212
+    assert (
+        seconds(plans.streaming_diloco(20, 1, 8, codec=dopt.Identity())) < 216
+    )  # the last round and the mean take 5 s each
     assert seconds(plans.streaming_diloco(20, 1, 0, codec=dopt.Identity())) > 250
 
 
