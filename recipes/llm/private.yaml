@@ -5,7 +5,7 @@
 # Budget:    the noise is chosen so that --trainer.max_steps steps spend max_epsilon; delta must be below 1 / examples
 # Export:    dopt export runs/llm_private/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
-# Expected:  val/loss falls, less than without noise, and privacy/epsilon ends just below 8
+# Expected:  val/loss falls, with few examples far less than without noise; privacy/epsilon ends just below 8
 
 seed_everything: 0
 ckpt_path: last
@@ -34,7 +34,8 @@ model:
   class_path: lightning_dopt.recipes.llm.finetune.CausalLM
   init_args:
     name: HuggingFaceTB/SmolLM2-135M-Instruct
-    lora: 4
+    lora: 1  # every trained element gets noise
+    lr: 0.015  # Adam divides by the noise, which leaves a small part of this rate for the signal
 data:
   class_path: lightning_dopt.recipes.llm.finetune.TextData
   init_args:
