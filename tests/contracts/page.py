@@ -17,7 +17,8 @@ Every registered strategy is tested with each entry below, next to `DDPStrategy`
 strategy either does what DDP does or refuses in one line. The number of steps, the hooks called and the names logged are the same,
 and all ranks end with one model, buffers included. An exact mean of gradients, `"pipeline"` and `"sharded"` end with DDP's model.
 
-Entries with a * do not work with DDP. `"elastic_diloco"` is tested here with one worker. Asynchronous strategies
+Entries with a * do not work with DDP. `"elastic_diloco"` is tested here with one worker, and `"sites"` with one site.
+Asynchronous strategies
 depend on the speed of the ranks, so they resume a run but do not repeat it bit for bit.
 
 ## Tested uses

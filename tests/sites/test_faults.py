@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -92,3 +94,13 @@ def lying(seed):
 
 def test_where_create_lies_a_fork_ends_with_an_error_within_two_rounds():
     assert sum(map(lying, range(40 if FULL else 3)))
+
+
+def test_one_history_also_when_all_sites_propose_at_once(monkeypatch):
+    """Turns make collisions too rare for a few schedules. Here each proposal differs by its time."""
+    monkeypatch.setattr("lightning_dopt.sites.closing.turns", lambda place: 0.0)
+    monkeypatch.setattr("lightning_dopt.sites.closer.time", SimpleNamespace(time=itertools.count().__next__))
+    run = Run(PLANS[0], 20, {"pace": False}, small, move)
+    run_virtually(run.together(3))
+    assert sum(count > 1 for key, count in run.bucket.creates.items() if key.startswith("rounds")) > 2
+    assert all(len(states) == 1 for states in run.seen.values())
