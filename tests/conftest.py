@@ -47,7 +47,7 @@ torch.zeros(1, requires_grad=True).sum().backward()
 
 
 LONG = """
-failure conformance docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans device_table
+failure strategies docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans device_table
 compress_compiled trainer_pipeline chaos budgets cli resume_parts lost_peers recipes_gossip compressed_gradients
 restart_points notebooks row_stochastic trainer_resume corrections comm_health topology_contract compress worlds
 sharded_strategy gossip async_local federated devices device_rules stiefel elastic topology_weights namespaces sharded

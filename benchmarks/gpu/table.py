@@ -99,7 +99,7 @@ STRATEGIES: dict[str, Row] = {
     "sites": Row("sites", _SITE, ignored=_BYTES),
     "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
     "pipeline": _pipeline({}, module=_plain),
-    "sequence_parallel": Row("sequence_parallel", {"codec": dopt.Int8()}, recipe=tasks.llm),
+    "sequence_parallel": Row("sequence_parallel", {"codec": dopt.Int8()}, recipe=tasks.llm, ignored=_BYTES),
     "sharded": Row("sharded", module=_plain),
     "qsdp": Row("qsdp", module=_plain, seeded=True),
     "zeropp": Row("zeropp", _NODES | {"hops": 2}, module=_plain, ranks=4),

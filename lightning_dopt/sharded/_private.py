@@ -8,6 +8,7 @@ let ranks use different units, or to undo it for a while. Tested with torch 2.14
 
 from __future__ import annotations
 
+import importlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -252,3 +253,9 @@ def forward_gradient_hooks(group: Any) -> None:
                 share_gradient_hooks(p.sharded_param, p._unsharded_param)
 
     group.wait_for_unshard = wait_for_unshard
+
+
+def forget_meshes() -> None:
+    """Clear DTensor's caches. They take meshes of equal layout for one, also if the groups of the earlier one are destroyed."""
+    debug = importlib.import_module("torch.distributed.tensor.debug")
+    getattr(debug, "_clear_sharding_prop_cache", lambda: None)()

@@ -31,7 +31,7 @@ from lightning_dopt.lightning import (
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import Counter, ShardCodecs
-from lightning_dopt.sharded._private import shard_modules
+from lightning_dopt.sharded._private import forget_meshes, shard_modules
 from lightning_dopt.sharded.agreement import UnitAgreement
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
@@ -252,6 +252,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
     def setup_environment(self) -> None:
         """Create the process groups."""
         super().setup_environment()
+        forget_meshes()
         if self._nodes is not None:
             assert self.lightning_module is not None
             self._device_mesh = self.lightning_module._device_mesh = self._nodes.mesh(self.root_device)
