@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
+from typing import Any
 
 import torch
 
@@ -172,7 +173,7 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
         mean_seconds=means * run.link.all_reduce(4 * run.count, run.n),
         step_range=(low, high),
         exponent=evidence.exponent(run.steps),
-        memory=int(4 * run.count * (ADAM_COPIES + _copies(method, options)) + run.other_memory),
+        memory=int(4 * run.count * ADAM_COPIES + _plan_bytes(method, options, run) + run.other_memory),
     )
 
 
@@ -276,15 +277,14 @@ def in_one_message(plan: Plan) -> Plan:
 # ---------------------------------------------------------------------- memory
 
 
-def _copies(method: str, options: Options) -> float:
-    """Copies of the trainable parameters that a plan keeps. They depend neither on the length of rounds nor on the model."""
-    return _copies_of_kind(method, options.get("codec"), "within" in options)
+def _plan_bytes(method: str, options: Options, run: Run) -> int:
+    """Bytes of a plan's state, messages and scratch. They do not depend on the length of rounds."""
+    kind = {name: value for name, value in options.items() if name not in ("sync_every", "overlap")}
+    kind |= {"within": 2} if "within" in kind else {}
+    shapes = tuple((name, tuple(shape)) for name, shape in run.parameters.items())
+    return _bytes_of_kind(method, tuple(kind.items()), shapes)
 
 
-@functools.cache
-def _copies_of_kind(method: str, codec: str | None, sites: bool) -> float:
-    options: dict[str, int | str] = {} if codec is None else {"codec": codec}
-    options |= {"within": 2} if sites else {}
-    shapes = {f"layer.{k}.weight": (1024, 1024) for k in range(12)}
-    memory = forecast(plan_of(method, options), 4, shapes, steps=1).memory
-    return sum(memory.values()) / (4 * 12 * 1024**2)
+@functools.lru_cache(64)
+def _bytes_of_kind(method: str, options: tuple[tuple[str, Any], ...], shapes: tuple[tuple[str, Any], ...]) -> int:
+    return sum(forecast(plan_of(method, dict(options)), 4, dict(shapes), steps=1).memory.values())

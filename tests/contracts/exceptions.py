@@ -33,6 +33,18 @@ REFUSED = {
         "has no gradients": "clipping masked_rows",
     },
     "asynchronous": {"other parameters are trainable": "finetuning"},
+    "dadao": {
+        "must have a weight_decay": "start_of_rank_zero weights_in_setup weights_in_fit_start weights_in_train_start "
+        "weights_on_one_rank plateau",
+        "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group finetuning two_optimizers",
+        "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
+    },
+    "own steps": {"would clip the steps": "clipping"},
+    "demo": {"would move the masked elements": "masked_rows"},
+    "one_bit_adam": {
+        "continues the moments of Adam": "schedule_free plateau master_weights",
+        "one optimizer must step all": "two_optimizers",
+    },
     "sites": {"share one set of tensors": "finetuning pruning"},
     "bilevel": {
         "needs a BilevelModule": f"{_OWN_STEPS} still_group own_optimizer_step logs logger_rows adam_and_schedule plateau "
@@ -45,6 +57,7 @@ REFUSED = {
 _NO_BACKWARD = "there is no backward pass, so its hooks are not called; a warning says so"
 _OWN_DERIVATIVES = "the strategy computes the derivatives, so the hooks of the backward pass are not called"
 _AUTOMATIC = "stochastic_weight_averaging accumulation_scheduler accumulated clipping"
+_UNTOUCHED = "masked_rows tied_and_unused sparse_gradients"
 _NO_COMMON_STEP = (
     "ranks have no common step, so each writes at another moment and their averages mix old and new weights"
 )
@@ -60,6 +73,7 @@ DIFFERENT = {
     **dict.fromkeys(((row, "bilevel") for row in _AUTOMATIC.split()), "Lightning refuses it with manual optimization"),
     ("weights_between_batches", "asynchronous"): _NO_COMMON_STEP,
     ("weights_between_batches", "sites"): "written weights count as this site's change, which the next round averages",
+    **dict.fromkeys(((row, "dadao") for row in _UNTOUCHED.split()), "the method needs weight decay on all weights"),
     ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
 }
 """Rows that have no meaning for a family, with the reason."""

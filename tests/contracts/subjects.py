@@ -117,6 +117,20 @@ def with_sgd(**settings):
     return adapt
 
 
+def with_adam(module):
+    """Adam in place of a module's ``torch.optim.SGD``; what stands still stays so."""
+    make = getattr(module, "make", None)
+
+    def adapted(parameters):
+        optimizer = make(parameters)
+        if type(optimizer) is not torch.optim.SGD:
+            return optimizer
+        return torch.optim.Adam([{"params": g["params"], "lr": g["lr"] / 5} for g in optimizer.param_groups])
+
+    if make is not None:
+        module.make = adapted
+
+
 class Attends(torch.nn.Module):
     def forward(self, x):
         return x + 0.5 * torch.nn.functional.scaled_dot_product_attention(x, x, x)
@@ -165,7 +179,7 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject("demo", _STEPS, {"k": 4, "chunk": 4}),
         Subject("efficient_adam", _STEPS),
         Subject("distributed_lion", _STEPS),
-        Subject("one_bit_adam", _STEPS, {"dense_steps": 2}),
+        Subject("one_bit_adam", _STEPS, {"dense_steps": 2}, adapt=with_adam),
         Subject("dion", _STEPS, {"rank": 2}),
         Subject("async_gossip", **_ASYNC),
         Subject("a2cid2", **_ASYNC),

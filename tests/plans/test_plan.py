@@ -144,7 +144,7 @@ REFUSED: dict[str, tuple[Callable[[], object], list[str]]] = {
     # types and names
     "a number as schedule": (lambda: Sync(when=5), ["Sync(when=5)", "When"]),  # type: ignore[arg-type]
     "a class that needs arguments": (lambda: Sync(codec=TopK), ["codec='TopK'", "TopK(ratio=...)"]),  # type: ignore[arg-type]
-    "a name of no codec": (lambda: Sync(codec="int9"), ["codec='int9'", "'Int8'"]),
+    "a name of no codec": (lambda: Sync(codec="int9"), ["codec='int9'", "'int8'"]),
     "a number as apply": (lambda: Sync(apply=3), ["apply=3", "Apply"]),  # type: ignore[arg-type]
     "a name as combine": (lambda: Sync(combine="sum"), ["combine='sum'", "Mixing"]),  # type: ignore[arg-type]
     "an unknown slot": (lambda: Sync(what="weights"), ["what='weights'", "'parameters'", "'optimizer.<state>'"]),

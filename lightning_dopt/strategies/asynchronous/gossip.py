@@ -142,7 +142,7 @@ def _constants(optimizers: Sequence[Optimizer]) -> tuple[float, float]:
     """The learning rate and weight decay of the optimizer, from which DADAO computes its constants."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     plain = len(optimizers) == 1 and type(optimizers[0]) is torch.optim.SGD
-    values = {(float(g["lr"]), float(g["weight_decay"])) for g in groups}
+    values = {(float(g["lr"]), float(g.get("weight_decay", 0.0))) for g in groups}
     if not plain or len(values) > 1 or any(g["momentum"] or g["maximize"] for g in groups):
         raise ValueError(
             "AsyncGossipStrategy(momentum='dadao'): needs one torch.optim.SGD(lr=..., weight_decay=...) without momentum, the same "
