@@ -40,6 +40,7 @@ REFUSED = {
         "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
     },
     "own steps": {"would clip the steps": "clipping"},
+    "compressed steps": {"would move the masked elements": "masked_rows"},
     "demo": {"would move the masked elements": "masked_rows"},
     "one_bit_adam": {
         "continues the moments of Adam": "schedule_free plateau master_weights",
@@ -74,6 +75,8 @@ DIFFERENT = {
     ("weights_between_batches", "asynchronous"): _NO_COMMON_STEP,
     ("weights_between_batches", "sites"): "written weights count as this site's change, which the next round averages",
     **dict.fromkeys(((row, "dadao") for row in _UNTOUCHED.split()), "the method needs weight decay on all weights"),
+    ("weights_between_batches", "compressed steps"): "written weights are compressed with the step that follows",
+    ("tied_and_unused", "compressed steps"): "the error of the codec reaches unused parameters; freeze them",
     ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
 }
 """Rows that have no meaning for a family, with the reason."""

@@ -92,7 +92,9 @@ def lying(seed):
     return errors > 0
 
 
-def test_where_create_lies_a_fork_ends_with_an_error_within_two_rounds():
+def test_where_create_lies_a_fork_ends_with_an_error_within_two_rounds(monkeypatch):
+    clock = SimpleNamespace(time=itertools.count().__next__)  # proposals of the same moment would be equal, and no fork
+    monkeypatch.setattr("lightning_dopt.sites.closer.time", clock)
     assert sum(map(lying, range(40 if FULL else 3)))
 
 
