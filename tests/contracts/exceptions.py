@@ -41,6 +41,8 @@ REFUSED = {
     },
     "own steps": {"would clip the steps": "clipping"},
     "compressed steps": {"would move the masked elements": "masked_rows"},
+    "planned": {"needs automatic optimization": _OWN_STEPS},
+    "dion": {"would move the masked elements": "masked_rows"},
     "demo": {"would move the masked elements": "masked_rows"},
     "one_bit_adam": {
         "continues the moments of Adam": "schedule_free plateau master_weights",
@@ -77,6 +79,10 @@ DIFFERENT = {
     **dict.fromkeys(((row, "dadao") for row in _UNTOUCHED.split()), "the method needs weight decay on all weights"),
     ("weights_between_batches", "compressed steps"): "written weights are compressed with the step that follows",
     ("tied_and_unused", "compressed steps"): "the error of the codec reaches unused parameters; freeze them",
+    (
+        "weights_between_batches",
+        "overlapped",
+    ): "ranks agree on a write one sync later, and merge the rounds until then with it",
     ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
 }
 """Rows that have no meaning for a family, with the reason."""

@@ -171,7 +171,7 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
     for subject in (
         Subject("diloco", options=_ROUNDS),
         Subject("local_sgd", options=_ROUNDS),
-        Subject("slow_link", options=_ROUNDS),
+        Subject("slow_link", "overlapped", options=_ROUNDS),
         Subject("gossip"),
         Subject("compressed_ddp"),
         Subject("lo_fi"),

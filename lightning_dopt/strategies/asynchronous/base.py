@@ -148,16 +148,17 @@ class AsyncStrategy(ReplicaStrategy):
         Raises:
             ValueError: other parameters are trainable than when training began.
         """
-        if self._changes is not None and self.fitting and self._begun and self._changes.trained:
-            raise ValueError(
-                f"{type(self).__name__}: other parameters are trainable now than when training began, which ranks without a common "
-                "step cannot follow; freeze and unfreeze layers with DiLoCoStrategy or GossipStrategy"
-            )
         if self.exchange is not None and self.exchange.running and not self.interrupted:
             self.exchange.stop()
             while self._saves_with_others():
                 self.exchange.start()
                 self.exchange.stop()
+        # After the exchange has stopped, so that every rank raises this error and none that of a lost connection.
+        if self._changes is not None and self.fitting and self._begun and self._changes.trained:
+            raise ValueError(
+                f"{type(self).__name__}: other parameters are trainable now than when training began, which ranks without a common "
+                "step cannot follow; freeze and unfreeze layers with DiLoCoStrategy or GossipStrategy"
+            )
 
     def _saves_with_others(self) -> bool:
         """Save on this rank, too, if another one saves because of SLURM's warning. Returns whether it did, to synchronize again."""
