@@ -33,10 +33,10 @@ def environment(given):
     return {names.get(name, f"AWS_{name.upper()}"): value for name, value in given.items()}
 
 
-def _status(port, method, path):
+def _status(port, method, path, body=None):
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
-        connection.request(method, path)
+        connection.request(method, path, body)
         return connection.getresponse().status
     except OSError:
         return None
@@ -71,6 +71,8 @@ def server(folder):
         while not (
             _status(ports["s3.port"], "GET", "/")
             and _status(ports["filer.port"], "POST", f"/buckets/{BUCKET}/") in (201, 409)
+            # A new server answers at once, but fails to store data for its first 15 s.
+            and _status(ports["filer.port"], "PUT", f"/buckets/{BUCKET}/ready", bytes(1_000_000)) == 201
         ):
             assert process.poll() is None, (folder / "log").read_text()[-2000:]
             assert time.monotonic() < deadline, "SeaweedFS has not started"
