@@ -33,10 +33,10 @@ def environment(given):
     return {names.get(name, f"AWS_{name.upper()}"): value for name, value in given.items()}
 
 
-def _status(port, method, path, body=None):
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+def _status(port, method, path, timeout=5):
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout)
     try:
-        connection.request(method, path, body)
+        connection.request(method, path)
         return connection.getresponse().status
     except OSError:
         return None
@@ -71,8 +71,8 @@ def server(folder):
         while not (
             _status(ports["s3.port"], "GET", "/")
             and _status(ports["filer.port"], "POST", f"/buckets/{BUCKET}/") in (201, 409)
-            # A new server answers at once, but fails to store data for its first 15 s.
-            and _status(ports["filer.port"], "PUT", f"/buckets/{BUCKET}/ready", bytes(1_000_000)) == 201
+            # A new server answers at once, but adds no second volume for 15 s. An upload that waits for one may time out.
+            and _status(ports["master.port"], "GET", f"/vol/grow?collection={BUCKET}&count=7", 60) == 200
         ):
             assert process.poll() is None, (folder / "log").read_text()[-2000:]
             assert time.monotonic() < deadline, "SeaweedFS has not started"
