@@ -43,6 +43,7 @@ REFUSED = {
     "compressed steps": {"would move the masked elements": "masked_rows"},
     "planned": {"needs automatic optimization": _OWN_STEPS},
     "dion": {"would move the masked elements": "masked_rows"},
+    "elastic": {"a hook has written": "weights_in_fit_start weights_in_train_start weights_on_one_rank"},
     "demo": {"would move the masked elements": "masked_rows"},
     "one_bit_adam": {
         "continues the moments of Adam": "schedule_free plateau master_weights",
@@ -61,6 +62,7 @@ _NO_BACKWARD = "there is no backward pass, so its hooks are not called; a warnin
 _OWN_DERIVATIVES = "the strategy computes the derivatives, so the hooks of the backward pass are not called"
 _AUTOMATIC = "stochastic_weight_averaging accumulation_scheduler accumulated clipping"
 _UNTOUCHED = "masked_rows tied_and_unused sparse_gradients"
+_WRITES = "weights_between_batches best_weights_back"
 _NO_COMMON_STEP = (
     "ranks have no common step, so each writes at another moment and their averages mix old and new weights"
 )
@@ -83,6 +85,15 @@ DIFFERENT = {
         "weights_between_batches",
         "overlapped",
     ): "ranks agree on a write one sync later, and merge the rounds until then with it",
+    **dict.fromkeys(((row, "elastic") for row in _WRITES.split()), "written weights count as this worker's change"),
+    (
+        "master_weights",
+        "elastic",
+    ): "rounds do not change the optimizer's copy, so its next step undoes them; do not use it",
+    (
+        "master_weights",
+        "bilevel",
+    ): "under `sparkle` the optimizer's copy does not follow all corrections; do not use it",
     ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
 }
 """Rows that have no meaning for a family, with the reason."""

@@ -15,6 +15,7 @@ from lightning_dopt.comm import ProcessGroupWorld, SyncError
 from lightning_dopt.elastic import ElasticEngine, ElasticRounds, Missed
 from lightning_dopt.elastic.plans import check_elastic
 from lightning_dopt.elastic.world import ElasticWorld, Members, TorchftMembers
+from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -141,6 +142,8 @@ class ElasticStrategy(ReplicaStrategy):
         self.on_missed_round: Missed = check_choice(name, "on_missed_round", on_missed_round, ("keep", "restore"))  # type: ignore[assignment]
         self.joiner_optimizer = check_choice(name, "joiner_optimizer", joiner_optimizer, ("peer", "fresh"))
         self.start_timeout = check_duration(name, "start_timeout", start_timeout)
+        self._anchored: list[int] | None = None
+        """Digests of the weights that the workers started from; ``None`` for one that has joined later."""
         self._received: dict[str, Any] | None = None
         self._restore: dict[str, Any] | None = None
         self._members: Members | None = None
@@ -225,11 +228,23 @@ class ElasticStrategy(ReplicaStrategy):
         self._made = ElasticRounds(self.engine, self._elastic, self.on_missed_round, self._take, self._warn)
         self._between = BetweenBatches(self._made, type(self).__name__)
         trainer.callbacks.insert(0, self._between)
+        self._anchored = digests(self.engine.parameters.values()) if self._restore is None else None
         if self._restore is not None:
             self._join(trainer, self._restore)
 
     def _begin_training(self) -> None:
-        self._begun = True  # the anchors come from the members
+        """Keep the anchors, which come from the members.
+
+        Raises:
+            ValueError: hooks have written the weights since, which the first round would take for this worker's change.
+        """
+        assert self.engine is not None
+        self._begun, anchored = True, None if self._trainer.ckpt_path else self._anchored
+        if anchored is not None and digests(self.engine.parameters.values()) != anchored:
+            raise ValueError(
+                f"{type(self).__name__}: a hook has written the weights after the workers agreed on their start; load them in "
+                "__init__, setup or configure_model"
+            )
 
     def _share_start(self, module: LightningModule) -> None:
         """Wait for all workers, and take the weights of one; or wait for the end of a round, to join a run."""
