@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt.comm import outside, plain
-from lightning_dopt.comm.checksum import digest
+from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.slots import distinct
@@ -17,7 +17,7 @@ from lightning_dopt.slots import distinct
 
 def digests(tensors: Iterable[Tensor]) -> list[int]:
     """A digest of all bytes of each tensor."""
-    return [int(digest(as_bytes(distinct(tensor.data)))) for tensor in tensors]
+    return digest_each((as_bytes(distinct(tensor.data)), 0) for tensor in tensors)
 
 
 def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None) -> list[bool]:

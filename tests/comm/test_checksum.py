@@ -33,7 +33,7 @@ from lightning_dopt import (
     plans,
 )
 from lightning_dopt.comm import ProcessGroupWorld, SimulatedWorld, SyncError
-from lightning_dopt.comm.checksum import CHECKSUM_BYTES, digest, is_intact, with_checksum
+from lightning_dopt.comm.checksum import CHECKSUM_BYTES, digest, digest_each, is_intact, with_checksum
 from lightning_dopt.compress import Factors, Phases, registry
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import Engine
@@ -111,6 +111,41 @@ def test_position_in_memory_changes_nothing_and_the_stamp_does() -> None:
         message[place] ^= 1
         assert not bool(is_intact(message, 5))
         message[place] ^= 1
+
+
+class Elsewhere(Tensor):
+    """Takes the path of tensors on an accelerator."""
+
+
+STORED = {
+    0: 9037441473335959834,
+    7: -5970028081959596171,
+    8: -7986913880872481348,
+    100: 4337577503033605434,
+    262_145: 6163900972025110484,
+    600_011: 4438477092559196749,
+    78_643_203: 4490463223365906815,
+}
+
+
+@pytest.mark.parametrize("length", STORED)
+def test_all_devices_compute_the_digests_that_checkpoints_hold(length: int) -> None:
+    data = torch.cat([(part * 2654435761 >> 7).to(torch.uint8) for part in torch.arange(length + 3).split(2**20)])[3:]
+    far = data.as_subclass(Elsewhere)
+    assert int(digest(data, 5)) == int(digest(far, 5)) == STORED[length]
+    other = int(digest(data[:9], 6))
+    assert digest_each([(far, 5), (data[:9], 6), (far[:9], 6), (data, 5)]) == [
+        STORED[length],
+        other,
+        other,
+        STORED[length],
+    ]
+
+
+def test_memory_with_a_digest_can_still_be_freed_as_fsdp_does() -> None:
+    data = noise(100)
+    digest(data)
+    assert data.untyped_storage().resize_(0).nbytes() == 0
 
 
 # ---------------------------------------------------------------------- damage on the way
