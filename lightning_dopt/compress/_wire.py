@@ -116,6 +116,15 @@ def tiles(d: int, block: int, device: torch.device, start: int = 0) -> Iterator[
         yield whole, d, d - whole
 
 
+def in_tiles(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Iterate over the same stretches of vectors, for elementwise work in several passes; other tensors come whole."""
+    first = tensors[0]
+    size = TILE // 4 if first.is_cpu else DEVICE_TILE  # a tile of each stays in cache
+    if first.dim() != 1 or len(first) <= size:
+        return iter([tensors])
+    return zip(*(torch.split(tensor, size) for tensor in tensors), strict=True)
+
+
 def tile_of(width: int) -> int:
     """Number of elements of a tile of whole rows of ``width``."""
     return max(1, TILE // width) * width

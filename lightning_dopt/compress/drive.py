@@ -77,15 +77,17 @@ class DRIVE(FlatCompressor):
         generator = torch.Generator(flat.device).manual_seed(seed)
         flips = torch.randint(256, (width // 8,), generator=generator, dtype=torch.uint8, device=flat.device)
         scales, signs = [], []
-        scratch, flipped = flat.new_empty(0), signs_of(flips)
+        first_tile, second_tile, flipped = flat.new_empty(0), flat.new_empty(0), signs_of(flips)
         for first, last, _ in tiles(count * width, width, flat.device):
             part = flat[first:last] if last <= flat.numel() else pad(flat[first:], (0, last - flat.numel()))
             part = part.view(-1, width)
-            x = scratch.resize_(part.shape)
-            peak = peaks(part, x.new_empty(len(x)), x).clamp_(min=_FLOAT.tiny)[:, None]  # squares stay within float32
-            rotated = _hadamard(torch.div(part, peak, out=x).mul_(flipped))
+            x, scratch = first_tile.resize_(part.shape), second_tile.resize_(part.shape)
+            peak = peaks(part, x.new_empty(len(x)), None if native.available(part) else scratch)
+            peak = peak.clamp_(min=_FLOAT.tiny)[:, None]  # squares stay within float32
+            energy = torch.mul(torch.div(part, peak, out=x), x, out=scratch).sum(1)
+            rotated = _hadamard(x.mul_(flipped), scratch)
             signs.append(pack_signs(rotated.view(-1)))
-            scale = x.mul_(x).sum(1).div_(rotated.abs_().sum(1).clamp_(min=_FLOAT.tiny))
+            scale = energy.div_(rotated.abs_().sum(1).clamp_(min=_FLOAT.tiny))
             scales.append(as_bytes(scale.mul_(peak.view(-1)).clamp_(max=_FLOAT.max / width)))
         return torch.cat([*scales, *signs, flips])
 
@@ -104,14 +106,17 @@ class DRIVE(FlatCompressor):
             flat[first:last].add_(x.view(-1)[: flat.numel() - first])
 
 
-def _hadamard(x: Tensor) -> Tensor:
-    """Multiply rows by the Hadamard matrix of +1 and -1, the Kronecker product of two small ones."""
+def _hadamard(x: Tensor, scratch: Tensor | None = None) -> Tensor:
+    """Multiply rows in place by the Hadamard matrix of +1 and -1, the Kronecker product of two small ones."""
     rows, width = x.shape
     a = 1 << (width.bit_length() // 2)
     b = width // a
-    half, whole = x.new_empty(rows, a, b), x.new_empty(rows, a, b)  # autocast leaves products with ``out`` alone
-    torch.mm(x.view(-1, b), _sylvester(b, x.device), out=half.view(-1, b))
-    return torch.bmm(_sylvester(a, x.device).expand(rows, a, a), half, out=whole).view(rows, width)
+    half = (torch.empty_like(x) if scratch is None else scratch).view(rows, a, b)
+    torch.mm(
+        x.view(-1, b), _sylvester(b, x.device), out=half.view(-1, b)
+    )  # autocast leaves products with ``out`` alone
+    torch.bmm(_sylvester(a, x.device).expand(rows, a, a), half, out=x.view(rows, a, b))
+    return x
 
 
 @lru_cache(maxsize=1)

@@ -39,10 +39,11 @@ class Piece:
     whole: bool
     """Whether it is one vector of the whole message; then it uses the seed of the message unchanged."""
 
-    def take(self, flat: Tensor) -> Tensor:
-        """Return the members' elements, as a view if they are contiguous."""
+    def take(self, flat: Tensor, room: Tensor | None = None) -> Tensor:
+        """Return the members' elements: a view if they are contiguous, else a copy, in the front of ``room`` if given."""
         parts = [span(flat, first, last) for first, last in self.stretches]
-        vector = parts[0] if len(parts) == 1 else torch.cat([flat[:0], *parts])
+        out = None if room is None else room[: numel(self.shape)]
+        vector = parts[0] if len(parts) == 1 else torch.cat([flat[:0], *parts], out=out)
         return vector if len(self.shape) == 1 else vector.view(self.shape)
 
     def give(self, value: Tensor, flat: Tensor) -> None:
@@ -109,15 +110,19 @@ class Packing:
             codec, shape = many, (len(members), *shape)
         return Piece(codec, members, shape, tuple(stretches), factor, codec.payload_bytes(shape), whole)
 
-    def encode(self, value: Tensor, seed: int, own_seed: int) -> Tensor:
-        """Encode a flat tensor; ``own_seed`` is for compressors that draw independently on each rank.
+    def encode(self, value: Tensor, seed: int, own_seed: int, room: Tensor | None = None) -> Tensor:
+        """Encode a flat tensor. The message never shares memory with ``value``, which may change before it is sent.
 
-        The message never shares memory with ``value``, which may change before the message is sent.
+        Args:
+            value: The tensor.
+            seed: For compressors that draw the same on all ranks.
+            own_seed: For those that draw independently on each rank.
+            room: Another vector like ``value`` that may be overwritten; it saves a copy of scattered tensors.
         """
-        messages = [
-            piece.codec.encode(piece.take(value), _seed(piece, own_seed if piece.codec.private else seed))
-            for piece in self.pieces
-        ]
+        messages = []
+        for piece in self.pieces:
+            taken = piece.take(value, room if piece is self._in_front else None)
+            messages.append(piece.codec.encode(taken, _seed(piece, own_seed if piece.codec.private else seed)))
         if len(messages) > 1:
             return torch.cat(messages)
         (message,) = messages

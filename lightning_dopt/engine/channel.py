@@ -238,7 +238,8 @@ class Channel:
         elif self.transport == "two_phase" and self.world.weights is None:
             own, mixed = yield from self._relayed(message, value, seed, wire)
         else:
-            payload = self.encoder.encode(value, seed)
+            spare = self.overwrites and value.data_ptr() != message.data_ptr() and value.dtype == message.dtype
+            payload = self.encoder.encode(value, seed, message if spare else None)
             own = self._decoded_own(payload, message, value, seed, wire)
             self._sent(wire)
             del value  # not kept while the message travels

@@ -60,10 +60,10 @@ class Encoder:
         """Which compressor packs which tensors."""
         return self.compressor.parts(self.shapes) if self.allocation is None else self.allocation.parts()
 
-    def encode(self, value: Tensor, seed: int) -> Tensor:
-        """The bytes of a flat tensor."""
+    def encode(self, value: Tensor, seed: int, room: Tensor | None = None) -> Tensor:
+        """The bytes of a flat tensor; ``room`` is scratch, see :meth:`Packing.encode`."""
         if not self.exact:
-            return self.packing.encode(value, seed, key(seed, self.world.rank))
+            return self.packing.encode(value, seed, key(seed, self.world.rank), room)
         whole = value.clone() if self._copies else value  # a memory changes it before it has been sent
         return whole.view(torch.uint8)
 

@@ -76,10 +76,13 @@ def _by_eigenvectors(tall: Tensor) -> Tensor:
     In float64 the squares resolve smaller singular values than a decomposition of ``M`` in float32 does.
     """
     gram = tall.new_zeros(tall.shape[1], tall.shape[1], dtype=torch.float64)
+    step = max(_LARGE, len(gram) // 8)
     for rows in torch.split(tall, max(1, 2**20 // tall.shape[1])):
         wide = rows.double()
-        gram.addmm_(wide.T, wide)
-    squares, v = torch.linalg.eigh(gram)
+        for first in range(0, len(gram), step):  # only the lower triangle is read
+            last = first + step
+            gram[first:last, :last].addmm_(wide[:, first:last].T, wide[:, :last])
+    squares, v = torch.linalg.eigh(gram, UPLO="L")
     s = squares.clamp(min=0.0).sqrt()
     nonzero = s > s[-1] * len(tall) * torch.finfo(tall.dtype).eps
     factors = torch.where(nonzero, s.sum() / nonzero.sum().clamp(min=1) / s, 0.0)

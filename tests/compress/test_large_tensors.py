@@ -7,6 +7,7 @@ import math
 import pytest
 import torch
 
+from lightning_dopt import Simulation, plans
 from lightning_dopt.combine import MeanOfSenders
 from lightning_dopt.compress import BlockTopK, DCTTopK, DenseBelow, TopK, transform
 from lightning_dopt.compress._codes import pack_positions, unpack_positions
@@ -96,3 +97,32 @@ def test_a_large_scattered_piece_is_decoded_in_place_to_the_same_sum():
         packing.decode_add(message, expected, weight, 0)
     assert packing._in_front is not None
     assert torch.equal(packing.decode_sum(messages, torch.full((size,), torch.nan), 0), expected)
+
+
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_dgc_in_tiles_and_in_the_memory_of_the_gradients_follows_its_equations(nesterov):
+    shapes = {"a": (600, 1000), "bias": (70_001,), "b": (500, 1000)}
+    generator = torch.Generator().manual_seed(0)
+    gradients = [{name: torch.randn(shape, generator=generator) for name, shape in shapes.items()} for _ in range(3)]
+
+    def backward(rank, replica, step):
+        for name, p in replica.items():
+            p.grad = gradients[step - 1][name].clone()
+
+    start = {name: torch.zeros(shape) for name, shape in shapes.items()}
+    plan = plans.dgc(0.01, nesterov=nesterov, warmup=())
+    run = Simulation(plan, 1, lambda _: start, backward, lambda ps: torch.optim.SGD(ps, lr=1.0)).run(3)
+
+    def vector(tensors):
+        return torch.cat([tensors[name].detach().flatten() for name in ("a", "b", "bias")])
+
+    u, v, x = torch.zeros(3, 1_170_001)
+    for g in map(vector, gradients):
+        u = (u + g) * 0.9 if nesterov else u * 0.9 + g
+        v = v + u + g if nesterov else v + u
+        chosen = v[:1_100_000].abs().topk(11_000).indices
+        sent = torch.zeros_like(v)
+        sent[chosen], sent[1_100_000:] = v[chosen], v[1_100_000:]
+        u[chosen] = 0.0
+        v, x = v - sent, x - sent
+    assert torch.equal(vector(run.replicas[0]), x)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._checks import check_flag, check_float
-from lightning_dopt.compress._wire import DEVICE_TILE, TILE
+from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.compose import Compose
 from lightning_dopt.compress.dense import Identity
@@ -53,12 +53,12 @@ class DGC(Memory):
 
     def load(self, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """Add the gradient to ``u`` and ``v``; returns ``v`` in place."""
-        u, v = state["momentum"], state["velocity"]
-        if self.nesterov:
-            u.add_(signal).mul_(self.momentum)
-            return v.add_(u).add_(signal)
-        u.mul_(self.momentum).add_(signal)
-        return v.add_(u)
+        for g, u, v in in_tiles(signal, state["momentum"], state["velocity"]):
+            if self.nesterov:
+                v.add_(u.add_(g).mul_(self.momentum)).add_(g)
+            else:
+                v.add_(u.mul_(self.momentum).add_(g))
+        return state["velocity"]
 
     def sent(self, own: Tensor, state: dict[str, Tensor]) -> None:
         """``v <- v - c``; ``u <- 0`` at sent elements."""
@@ -72,14 +72,14 @@ class DGC(Memory):
 
     def sent_packed(self, own: Tensor, state: dict[str, Tensor], packing: Packing) -> None:
         """:meth:`sent`, but uncompressed tensors keep their momentum."""
-        state["velocity"].sub_(own)
-        step = TILE if own.is_cpu else DEVICE_TILE
+        scratch = own.new_empty(0)
         for piece in packing.pieces:
-            if self.masking and not isinstance(piece.codec, Identity):
-                for first, last in piece.stretches:
-                    for start in range(first, last, step):  # a product takes a fifth of the time of masked_fill_
-                        part = own[start : min(start + step, last)]
-                        state["momentum"][start : start + len(part)].mul_(part.clone().eq_(0))
+            masks = self.masking and not isinstance(piece.codec, Identity)
+            for first, last in piece.stretches:
+                for c, u, v in in_tiles(own[first:last], state["momentum"][first:last], state["velocity"][first:last]):
+                    v.sub_(c)
+                    if masks:  # a product takes a fifth of the time of masked_fill_
+                        u.mul_(torch.eq(c, 0, out=scratch.resize_(c.shape)))
 
     @mixed_only
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
