@@ -28,6 +28,8 @@ from lightning_dopt.comm.world import Pending, SyncError
 
 # torch 2.14 renamed this function.
 _all_gather: Callable[..., Any] = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+_LARGE = 2**20
+"""Bytes of a message from which its copies cost more than a call for each rank."""
 
 
 class _Work(Pending):
@@ -420,6 +422,25 @@ class ProcessGroupWorld(PointToPoint):
         if self._by_host(payload):
             return _Returned(self._gather(to_host(payload), label), lambda out: out.to(payload.device))
         return self._gather(payload, label)
+
+    def gather_messages(
+        self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
+    ) -> Pending:
+        """See :meth:`World.gather_messages`. Large ones go from rank to rank: gloo's all-gather holds all rows twice."""
+        direct = self.size > 1 and self.links is None and self._sends_flags_directly and on_host(payload)
+        if not direct or payload.nbytes < _LARGE:
+            return self.all_gather(payload, label)
+        self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size), 0, self.size - 1)
+        others = [(self.rank + k) % self.size for k in range(1, self.size)]  # no two ranks begin with the same one
+        got, tag = boxes(dict.fromkeys(others, payload.nbytes)), self.next_tag()
+        rows = [got.get(j, payload) for j in range(self.size)]
+
+        def start() -> list[Any]:
+            receive = [self.post(dist.irecv, got[j], j, tag) for j in others]
+            return receive + [self.post(dist.isend, payload, j, tag) for j in others]
+
+        seconds = self.clock.link.all_gather(payload.nbytes, self.size) if self.clock is not None else 0.0
+        return self._start(start, lambda: rows, label, "some rank", seconds, tuple(rows))
 
     def _gather(self, payload: Tensor, label: str) -> Pending:
         out = torch.empty((self.size, *payload.shape), dtype=payload.dtype, device=payload.device)

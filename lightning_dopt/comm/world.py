@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -172,6 +172,18 @@ class World(ABC):
     @abstractmethod
     def all_gather(self, payload: Tensor, label: str) -> Pending:
         """Gather ``payload`` from all ranks (1-D, equal sizes). Result: shape (size, len(payload))."""
+
+    def gather_messages(
+        self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
+    ) -> Pending:
+        """:meth:`all_gather` for bytes that are read row by row. Result: a sequence with the payload of each rank.
+
+        Args:
+            payload: It may be its own row, so it must not change afterwards.
+            label: Name in counters and errors.
+            boxes: Returns receive buffers for ``{rank: length}``, as in :meth:`exchange`, if this world can use any.
+        """
+        return self.all_gather(payload, label)
 
     @abstractmethod
     def exchange(

@@ -79,7 +79,7 @@ class LaneRunner:
         return self.sync.apply.merge.needs_sent or any(correction.reads_sent for correction in self.corrections)
 
     @property
-    def _owns_results(self) -> bool:
+    def owns_results(self) -> bool:
         """Whether a result may be overwritten; that of a custom component may be its state."""
         plain = is_plain(self.sync.combine) if self.channel.memory is None else self.channel.overwrites
         return plain and not self.corrections
@@ -213,7 +213,7 @@ class LaneRunner:
         if len(self.flights) == 2:
             old = self.flights.pop(0)
             result = yield from old.finish()
-            result = result if self._owns_results else result.clone()
+            result = result if self.owns_results else result.clone()
             if share:
                 assert old.own is not None
                 result.sub_(old.own, alpha=share)
@@ -235,17 +235,17 @@ class LaneRunner:
             return result
         direction = result.to(anchor.device)
         if self.sync.signal != "delta":
-            if direction is result and not self._owns_results:
+            if direction is result and not self.owns_results:
                 direction = direction.clone()
             for part, reference in parts(direction, anchor):
                 torch.sub(reference if self.pull == 1.0 else self.pull * reference, part, out=part)
         if self.outer is None:
             anchor.sub_(direction)
         else:
-            yield from self.outer.step(direction)
+            yield from self.outer.step(direction, spare=direction is not result or self.owns_results)
         if anchor.device == result.device:
             return anchor
-        return result.copy_(anchor, non_blocking=True) if self._owns_results else self._reference(anchor)
+        return result.copy_(anchor, non_blocking=True) if self.owns_results else self._reference(anchor)
 
     def drain(self) -> Comm[None]:
         """After the last step: apply what is still in flight; local progress made since then is kept on top."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -47,9 +49,15 @@ class OuterStep:
         """Forget the optimizer's state."""
         self.optimizer = self.outer.build(self.anchors)
 
-    def step(self, direction: Tensor) -> Comm[None]:
-        """Take a step; ``direction`` has the layout and the device of the anchor, and may be overwritten."""
-        self.step_share(direction)
+    def step(self, direction: Tensor, spare: bool = False) -> Comm[None]:
+        """Take a step.
+
+        Args:
+            direction: Has the layout and the device of the anchor.
+            spare: Whether nothing reads ``direction`` afterwards, so that Nesterov's step can be formed in it.
+        """
+        with _in_place(self.optimizer, spare):
+            self.step_share(direction)
         if self.site is not None:
             yield from self.gather(self.site)
 
@@ -86,6 +94,23 @@ class OuterStep:
         self.optimizer.load_state_dict(state)
         for anchor in self.anchors:
             self._convert(anchor, self.dtype)
+
+
+@contextmanager
+def _in_place(optimizer: torch.optim.Optimizer, wanted: bool) -> Iterator[None]:
+    """Within the block, SGD forms Nesterov's step in the gradients if that is wanted, else in a copy of each.
+
+    The values are equal. Torch does the first with ``foreach``, which is its default on a GPU only.
+    """
+    groups = [g for g in optimizer.param_groups if g["nesterov"]] if isinstance(optimizer, torch.optim.SGD) else []
+    open_ = [group for group in groups if group["foreach"] is None and not group.get("fused")]
+    for group in open_:
+        group["foreach"] = wanted
+    try:
+        yield
+    finally:
+        for group in open_:
+            group["foreach"] = None
 
 
 def _groups(pairs: list[tuple[Tensor, Field]]) -> list[list[tuple[Tensor, Field]]]:

@@ -39,7 +39,9 @@ class Transfers:
     def gather(self, payload: Tensor, packing: Packing | None) -> Comm[dict[int, Tensor]]:
         """The messages of all ranks."""
         step = self.world.step
-        rows = yield self.world.all_gather(self.inspection.add_checksum(payload, step), self.label)
+        rows = yield self.world.gather_messages(
+            self.inspection.add_checksum(payload, step), self.label, self.buffers.boxes
+        )
         contributors = self.world.weights
         got = {j: row for j, row in enumerate(rows) if contributors is None or j in contributors}
         got = self.inspection.open(got, step)

@@ -97,7 +97,9 @@ def _of_lane(lane: LaneRunner) -> Need:
     outer = 0
     if sync.outer is not None:  # optimizers have temporaries like one tensor; decompositions have several, in float64
         outer = _largest(lane)
-        outer *= int(bool((sync.outer.as_sgd() or (0, 0, True))[2])) if sync.outer.sharded else 8
+        sgd = sync.outer.as_sgd()
+        copies = sgd is None or (sgd[2] and sync.signal == "delta" and not lane.owns_results)
+        outer *= int(copies) if sync.outer.sharded else 8
     pulled = min(vector, PART * lane.lane.message_dtype.itemsize) if lane.pull != 1.0 else 0
     corrected = 0
     if lane.corrections:  # they work tensor by tensor; a merge may not overwrite what they read
@@ -137,8 +139,9 @@ def _of_exchange(channel: Channel) -> Need:
     loaded = 0 if _loads_in_place(memory) else vector
     if memory is not None and memory.relative:  # a decoded message, and the same completed
         return Need(vectors * vector + _received(channel) + channel.nbytes, 2 * vector)
-    narrow = encoder.compressor.every_element and 8 * encoder.nbytes < 1.5 * vector
-    codes = vector // 4 if narrow else 0  # a byte each, before they are packed
+    bits = 8 * encoder.nbytes / max(1, channel.lane.numel)
+    narrow = encoder.compressor.every_element and 1.5 < bits < 6
+    codes = vector // 4 if narrow else 0  # a byte each, before they are packed; signs are packed at once
     tiles = 0 if encoder.exact else min(vector, 4 * TILE) * (1 + (narrow or encoder.compressor.private))
     rule = 0 if combine.linear else vector
     if combine.by_coefficient:  # of one piece at a time: the result, a message, and two vectors of the rule

@@ -110,6 +110,35 @@ def test_a_custom_memory_gets_its_signal_as_it_was():
     assert torch.equal(weights(simulation(plan).run(2)), weights(simulation(Plan()).run(2)))
 
 
+class Keeps(ErrorFeedback):
+    """Its result is its own state, which it expects to find unchanged."""
+
+    keys = ("residual", "last", "copy")
+
+    def received(self, mixed, own, signal, state):
+        assert torch.equal(state["last"], state["copy"])
+        state["copy"].copy_(mixed)
+        return state["last"].copy_(mixed)
+
+
+def test_the_outer_step_is_formed_in_the_result_unless_a_custom_memory_owns_that(monkeypatch):
+    step, scratch = torch.optim.SGD.step, []
+
+    def counted_step(optimizer):
+        with Allocations() as counted:
+            step(optimizer)
+        if optimizer.defaults["nesterov"]:
+            scratch.append(counted.peak["cpu"])
+
+    monkeypatch.setattr(torch.optim.SGD, "step", counted_step)
+    found, last = [], []
+    for memory in (ErrorFeedback, Keeps):
+        found.append(weights(simulation(plans.diloco(2, codec=memory(Int8())), 2).run(6)))
+        last.append(scratch[-1])
+    assert torch.equal(*found)
+    assert last[1] - last[0] >= 4 * 40 * 30
+
+
 def gradients(codec):
     return Plan([Sync(what=Gradients(bucket_mb=0.1), codec=codec)])
 
