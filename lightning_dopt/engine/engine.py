@@ -473,7 +473,7 @@ class Engine(EngineState):
 
     @on_lanes
     def consensus(
-        self, label: str = "consensus", take: Callable[[Lane, Tensor], None] | None = None
+        self, label: str = "consensus", take: Callable[[Lane, Tensor], None] | None = None, *, lend: bool = False
     ) -> Comm[tuple[Tensor, list[Tensor]]]:
         """The mean replica and how far the replicas are from it.
 
@@ -485,13 +485,14 @@ class Engine(EngineState):
             label: Name in the ledger.
             take: Called with each part of a lane and its mean, which it may keep, instead of collecting whole lanes: then there
                 is never a second copy of the model.
+            lend: Whether a lane that is known to be equal on all ranks is returned itself, not as a copy.
 
         Returns ``(distance, means)``: ``distance`` is ``sqrt(sum_i lambda_i ||x_i - mean||^2)`` over all parameters,
         ``means`` the mean of each lane of :attr:`flat` (none with ``take``), then of the buffers' message. Costs one all-reduce
         of the model and one of a number (counted as overhead).
         """
         self.flat.reclaim()
-        return self.mean.consensus(self.flat.lanes, self.buffers, label, take)
+        return self.mean.consensus(self.flat.lanes, self.buffers, label, take, lend)
 
     def average(self, names: Sequence[str]) -> Comm[None]:
         """Give these parameters their mean over all replicas, now."""

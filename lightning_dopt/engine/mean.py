@@ -8,13 +8,12 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.slots import FlatBuffers, Lane, buckets, real
 
 _PART = 2**24
 """Bytes of the parts in which a mean is taken that is not collected."""
-_CHUNK = 2**20
-"""Elements at a time where a copy of the whole would be waste."""
 
 
 class MeanReplica:
@@ -42,7 +41,12 @@ class MeanReplica:
         return total.mul_(1.0 / size if len(present) == size else 1.0 / (size * sum(self.weights[j] for j in present)))
 
     def consensus(
-        self, lanes: Sequence[Lane], buffers: FlatBuffers, label: str, take: Callable[[Lane, Tensor], None] | None
+        self,
+        lanes: Sequence[Lane],
+        buffers: FlatBuffers,
+        label: str,
+        take: Callable[[Lane, Tensor], None] | None,
+        lend: bool = False,
     ) -> Comm[tuple[Tensor, list[Tensor]]]:
         """See :meth:`Engine.consensus`."""
         means, device = [], lanes[0].live.device
@@ -53,15 +57,18 @@ class MeanReplica:
             own["buffers"] = buffers.lane.live
         known = {} if self.known is None else (yield from self.known.find(own, device))
         for k, lane in enumerate(lanes):
-            begin = 0
+            begin, equal = 0, known.get(k) is lane.live
+            if equal and lend and take is None:
+                means.append(lane.live)
+                continue
             for part in [lane] if take is None else buckets(lane, _PART, _PART):
                 if k in known:
                     found = known[k][begin : begin + part.numel]
-                    mean = found.to(part.message_dtype, copy=take is not None or known[k] is lane.live)
+                    mean = found.to(part.message_dtype, copy=take is not None or equal)
                 else:
                     mean = yield from self.mean(part.live.to(part.message_dtype, copy=True), label)
                 begin += part.numel
-                for ours, common in zip(torch.split(part.live, _CHUNK), torch.split(mean, _CHUNK), strict=True):
+                for ours, common in () if equal else in_tiles(part.live, mean):
                     total += (ours - common).double().square_().sum()
                 if take is None:
                     means.append(mean)

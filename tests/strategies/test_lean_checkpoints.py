@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import threading
+import time
 import weakref
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from torch import nn
 
 import lightning_dopt as dopt
+from benchmarks.scale.allocations import Allocations
 from lightning_dopt.callbacks import RestartPoints
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.strategies.resume import references, tensors, whole_files
@@ -126,6 +128,86 @@ def test_resuming_frees_the_main_file_and_the_loaded_weights_early(tmp_path):
         return held, notes.freed
 
     assert on_ranks(job) == [([0, 1], True), ([0, 0], True)]
+
+
+def test_a_rank_does_not_hold_its_own_file_while_it_reads_a_large_one_of_another(tmp_path):
+    """Within a round rank 0's file has the anchor, the outer momentum and the message in flight for both."""
+
+    def job(rank):
+        whole = train(dopt.SlowLinkStrategy(4), 11)
+        train(dopt.SlowLinkStrategy(4), 6, tmp_path)
+        load, read, held = whole_files.WholeFiles.load_checkpoint, [], []
+
+        def noted(*args, **kwargs):
+            held.append(sum(weight() is not None for weight in read))
+            state = load(*args, **kwargs)
+            read.append(weakref.ref(state["state_dict"]["net.2.weight"].untyped_storage()))
+            return state
+
+        whole_files.WholeFiles.load_checkpoint = noted
+        assert torch.equal(train(dopt.SlowLinkStrategy(4), 11, path=tmp_path / "step=6.ckpt"), whole)
+        return held
+
+    assert on_ranks(job)[1] == [0, 0, 0, 0]  # main file, own file, rank 0's, own file again
+
+
+def test_a_save_of_equal_replicas_copies_nothing_and_reads_each_tensor_once_for_its_files(tmp_path):
+    class Saves(Callback):
+        def on_train_batch_end(self, trainer, *_):
+            if trainer.global_step == 3:
+                self.read, digest_each = 0, references.digest_each
+
+                def noted(stamped):
+                    pairs = list(stamped)
+                    self.read += sum(data.nbytes for data, _ in pairs)
+                    return digest_each(pairs)
+
+                references.digest_each = noted
+                with Allocations() as self.counted:
+                    trainer.save_checkpoint(tmp_path / "equal.ckpt")
+
+    def job(rank):
+        train(dopt.ReplicaStrategy(dopt.Sync(what="gradients")), 4, callbacks=[saves := Saves()])
+        assert saves.counted.peak["cpu"] < COPY / 4
+        assert saves.read == pytest.approx(3 * COPY, rel=0.05)
+
+    on_ranks(job)
+
+
+def test_the_main_file_is_written_while_other_ranks_write_and_named_only_if_they_succeed(tmp_path):
+    path, part = tmp_path / "run.ckpt", tmp_path / "run.ckpt.part"
+
+    class Saves(Callback):
+        def on_train_batch_end(self, trainer, *_):
+            if trainer.global_step == 3:
+                trainer.save_checkpoint(path)
+            if trainer.global_step == 5:
+                self.full = True
+                with pytest.raises(
+                    OSError, match=r"cannot write \S*00001-of-00002.ckpt on node 0 \S*: \[Errno 28\] No space left$"
+                ):
+                    trainer.save_checkpoint(path)
+
+    def job(rank):
+        saves, write = Saves(), whole_files._write
+
+        def late(state, file):
+            deadline = time.monotonic() + 20
+            while rank == 1 and not part.exists():
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+            if rank == 1 and hasattr(saves, "full"):
+                raise OSError(28, "No space left")
+            assert hasattr(saves, "full") or not path.exists()
+            write(state, file)
+
+        whole_files._write = late
+        whole = train(diloco(), 7, callbacks=[saves])
+        assert torch.equal(train(diloco(), 7, path=path), whole)
+
+    on_ranks(job)
+    assert torch.load(path, weights_only=True)["global_step"] == 3
+    assert not part.exists()
 
 
 def test_each_disk_is_complete_and_tensors_travel_when_ranks_move(tmp_path):

@@ -55,8 +55,9 @@ class ConsensusModel:
         return {n: p for n, p in every if id(p) not in trained and (p.is_floating_point() or p.is_complex())}
 
     def _weights(self) -> list[int]:
-        """Digests of the trained weights."""
-        return digests(lane.live for lane in self.engine.flat.lanes)
+        """Digests of the trained weights that are swapped in."""
+        assert self._swap is not None
+        return digests(live for live, _ in self._swap.lanes)
 
     @property
     def shown(self) -> bool:
@@ -67,14 +68,18 @@ class ConsensusModel:
         """Update :attr:`distance`. Collective."""
         self.distance = float(self.engine.run(self.engine.consensus())[0])
 
-    def model(self) -> WeightSwap:
-        """The present mean of all replicas, to be swapped in. Collective; updates :attr:`distance`."""
+    def model(self, read_only: bool = False) -> WeightSwap:
+        """The present mean of all replicas, to be swapped in. Collective; updates :attr:`distance`.
+
+        Args:
+            read_only: Whether the mean is only read, so that weights that are equal on all ranks need no copy to return to.
+        """
         engine = self.engine
         began, before = time.perf_counter(), engine.world.ledger.overhead
         if self.anchored:
             _, means = engine.run(engine.mean.consensus(anchor_lanes(engine), engine.buffers, "consensus", None))
         else:
-            distance, means = engine.run(engine.consensus())
+            distance, means = engine.run(engine.consensus(lend=read_only))
             self.distance = float(distance) if engine.step else None
         with torch.no_grad():
             swap = WeightSwap(engine, means, self._other_means())
@@ -118,9 +123,9 @@ class ConsensusModel:
         self.known.keep(found)
         return {own[name]: mean for name, mean in found.items()}
 
-    def show(self) -> None:
-        """Swap the consensus model into the module until :meth:`hide`. Collective."""
-        self._swap = self.model()
+    def show(self, read_only: bool = False) -> None:
+        """Swap the consensus :meth:`model` into the module until :meth:`hide`. Collective."""
+        self._swap = self.model(read_only)
         self._swap.toggle()
         self._shown = self._weights()
 
@@ -212,6 +217,12 @@ class ConsensusModel:
             self._final = digests(parameters)
 
         engine.run(agreed())
+
+    @property
+    def swapped(self) -> list[Tensor]:
+        """The tensors of the module that hold other values, in the same memory, within :meth:`own`."""
+        swap = self._left or self._swap
+        return [] if swap is None else swap.tensors
 
     @contextmanager
     def own(self) -> Iterator[None]:

@@ -7,10 +7,9 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine import Engine
 from lightning_dopt.slots import real
-
-_CHUNK = 2**20  # elements at a time: no third copy of the weights
 
 
 class WeightSwap:
@@ -18,7 +17,7 @@ class WeightSwap:
 
     Args:
         engine: Has the parameters and buffers of the module.
-        means: What :meth:`Engine.consensus` returned.
+        means: The result of :meth:`Engine.consensus`. A lane that it has lent is not swapped.
         others: Further tensors of the module, with the values to swap in.
     """
 
@@ -42,15 +41,24 @@ class WeightSwap:
         with self.engine.flat.gathered():
             self._toggle()
 
+    @property
+    def lanes(self) -> list[tuple[Tensor, Tensor]]:
+        """The lanes that are swapped, each with what is held here."""
+        pairs = zip(self.engine.flat.lanes, self.away, strict=True)
+        return [(lane.live, away) for lane, away in pairs if away is not lane.live]
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The tensors of the module that a swap may overwrite."""
+        weights = list(self.engine.flat.tensors.values()) if self.lanes else []
+        return [*weights, *self.engine.buffers.buffers.values(), *self.others]
+
     def _toggle(self) -> None:
-        pairs = [(lane.live, away) for lane, away in zip(self.engine.flat.lanes, self.away, strict=True)]
+        pairs = self.lanes
         pairs += list(zip(self.engine.buffers.buffers.values(), self.buffers, strict=True)) if self.buffers else []
         pairs += [(real(tensor.detach()), away) for tensor, away in self.others.items()]
         for live, away in pairs:
-            if live.dim() != 1:
-                _exchange(live, away)
-                continue
-            for here, there in zip(torch.split(live, _CHUNK), torch.split(away, _CHUNK), strict=True):
+            for here, there in in_tiles(live, away):  # no third copy of the weights
                 _exchange(here, there)
         self.consensus_in = not self.consensus_in
 
@@ -76,6 +84,11 @@ class LeftWeights:
 
     def __init__(self, own: Mapping[Tensor, Tensor], buffers: Mapping[Tensor, Tensor]) -> None:
         self.own, self.buffers = dict(own), dict(buffers)
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The tensors of the module that a swap overwrites; parameters get other memory instead."""
+        return list(self.buffers)
 
     def __enter__(self) -> LeftWeights:
         """Swap in the replica's own weights."""

@@ -23,7 +23,7 @@ class AnchorModel(ConsensusModel):
     def measure(self) -> None:
         """Do nothing: between rounds, members do not communicate."""
 
-    def model(self) -> WeightSwap:
+    def model(self, read_only: bool = False) -> WeightSwap:
         """The anchors, to be swapped in."""
         assert isinstance(self.engine, ElasticEngine)
         with torch.no_grad():
@@ -32,10 +32,10 @@ class AnchorModel(ConsensusModel):
     def renew(self) -> None:
         """Do nothing: between rounds, members do not communicate."""
 
-    def show(self) -> None:
+    def show(self, read_only: bool = False) -> None:
         """See :meth:`ConsensusModel.show`."""
         assert isinstance(self.engine, ElasticEngine)
-        super().show()
+        super().show(read_only)
         self._shows_anchors = not self.engine.written
 
     def hide(self) -> bool:

@@ -115,7 +115,7 @@ class ReplicaCheckpoints:
             return dict(self._consensus)
         done = s.interrupted or self._ended
         if not (done or not s.fitting or s.consensus is None or s.consensus.shown):
-            s.consensus.show()
+            s.consensus.show(read_only=True)
             self._showing = True  # until the checkpoint is written
         lends = s.store.lends or s.consensus is None or not s.consensus.shown
         return self._state_dict() if lends else copied(self._state_dict())
@@ -158,7 +158,7 @@ class ReplicaCheckpoints:
         s = self.strategy
         assert s.consensus is not None
         main = ordinary(checkpoint)
-        in_main = s.store.digests(main)
+        in_main = s.store.contents(main, changing=s.consensus.swapped)
         origins = _origins(checkpoint, given or self._state_dict())
         with s.consensus.own() if self._final is None else nullcontext():
             own = dict(self._final if self._final is not None else self._own_state())
@@ -168,7 +168,7 @@ class ReplicaCheckpoints:
                 mine["optimizer_states"] = own.pop("optimizer_states")
             mine[replica_files.KEY] = own
             step = int(checkpoint["global_step"])
-            save = s.store.write(path, step, mine, options, main=in_main, cuts=self.cuts(), background=True)
+            save = s.store.write(path, step, mine, options, main=in_main, cuts=self.cuts(), unfinished=True)
         schedules = s.engine.schedules() if s.engine is not None else None
         main[replica_files.KEY] = replica_files.pointer(
             save.tag, s.world_size, repr(s.plan), schedules=schedules, complete=save.complete

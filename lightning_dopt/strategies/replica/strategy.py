@@ -52,6 +52,7 @@ from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
 from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
+from lightning_dopt.strategies.resume.copies import release_freed_memory
 
 
 class ReplicaStrategy(ReplicaEvaluation):
@@ -245,6 +246,8 @@ class ReplicaStrategy(ReplicaEvaluation):
         self.plan = with_dense_tables(self.plan, module, self._checkpoints.restored_plan)
         if not self._resumed:
             self._share_start(module)
+        else:
+            release_freed_memory()
         self._connect()
         assert self.driver is not None
         assert self.engine is not None

@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from lightning_dopt.lightning import CheckpointIO, rank_zero_info
 from lightning_dopt.strategies.resume import references, replica_files, whole_files
+from lightning_dopt.strategies.resume.copies import release_freed_memory
 from lightning_dopt.strategies.resume.disks import Disks, Ranks, first_line
 
 T = TypeVar("T")
@@ -169,21 +170,36 @@ class RankReader:
                 lambda paths: own or _unstamped(main.read(paths[str(rank)]), tag, place),
             )
         assert mine is not None
-        mine = self._completed(main, tag, mine, lacking)
+        completion, sources = references.Completion(mine), references.sources_of(mine)
+        del mine
+        others = (_existing(main, tag, other, size) for other in sources if other != references.MAIN)
+        aside = rank not in lacking and any(_is_large(file, place) for file in others)
+        self._complete(main, tag, completion, sources, lacking, place if aside else None)
         self.saves.continues(main.path, tag)
-        return mine, []
+        return completion.state(), []
 
-    def _completed(self, main: Main, tag: str, mine: State, lacking: list[int]) -> State:
-        """Fill in the tensors that other files hold. Collective; ``main`` gives up its contents.
+    def _complete(
+        self,
+        main: Main,
+        tag: str,
+        completion: references.Completion,
+        sources: list[int],
+        lacking: list[int],
+        own_file: str | None,
+    ) -> None:
+        """Find the tensors that other files hold. Collective; ``main`` gives up its contents.
 
         Args:
             main: The main file.
             tag: The save that it names.
-            mine: As read from this rank's file.
+            completion: Of this rank's file.
+            sources: The other files that it refers to.
             lacking: The ranks that have not found a sound file on their own disk.
+            own_file: The path of this rank's file, if it is to be read again after the others, to save memory.
         """
         disks, size = main.disks, self.ranks.world_size
-        completion, sources = references.Completion(mine), references.sources_of(mine)
+        if own_file is not None:
+            completion.set_aside()
         have = {str(references.MAIN): str(main.path)} if main.state is not None or main.released else {}
         if main.state is not None and references.MAIN in sources:
             completion.take(main.state)
@@ -197,6 +213,9 @@ class RankReader:
         def fill(paths: dict[str, str]) -> None:
             for path in paths.values():
                 completion.take(_readable(path, main.read, disks))
+                release_freed_memory()
+            if own_file is not None:
+                completion.open(_unstamped(_readable(own_file, main.read, disks), tag, own_file))
 
         def check() -> None:
             if not completion.complete:
@@ -209,7 +228,6 @@ class RankReader:
         what, need = f"cannot resume from {main.path}", [name for name in map(str, sources) if name in anywhere]
         disks.with_files(what, have, need, lambda paths: disks.agreed(what, lambda: fill(paths), ValueError))
         disks.agreed(what, check, ValueError)
-        return completion.state()
 
     def read_all(self, main: Main, tag: str, size: int, use: Callable[[Iterator[State]], T]) -> T:
         """Call ``use`` on every rank with the contents of the files of all ``size`` ranks, one after the other. Collective.
@@ -255,15 +273,15 @@ class RankReader:
         return None if state is None else file
 
 
-def _is_large(file: str | None, main: Any) -> bool:
-    """Whether a rank's file is about as large as the main file, so that it needs little of it and both should not be in memory.
+def _is_large(file: str | None, other: Any) -> bool:
+    """Whether a file is about as large as another, or larger, so that both should not be in memory at once.
 
-    False for addresses, where reading the main file a second time would take long.
+    False for addresses, where reading the other file a second time would take long.
     """
-    if file is None or not (whole_files.is_local(file) and whole_files.is_local(main)):
+    if file is None or not (whole_files.is_local(file) and whole_files.is_local(other)):
         return False
     try:
-        return os.path.getsize(whole_files.real(file)) > 0.75 * os.path.getsize(whole_files.real(main))
+        return os.path.getsize(whole_files.real(file)) > 0.75 * os.path.getsize(whole_files.real(other))
     except OSError:  # reading the file will say why
         return False
 

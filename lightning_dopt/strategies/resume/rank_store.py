@@ -6,7 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.lightning import rank_zero_warn
@@ -20,7 +23,7 @@ from lightning_dopt.strategies.resume.sharing import SharedDisks
 
 
 class Save(NamedTuple):
-    """A save of which the ranks' files are written."""
+    """A save of which this rank's file is written, or is being written in the background."""
 
     path: str
     """Of the main file, as rank 0 names it."""
@@ -30,6 +33,8 @@ class Save(NamedTuple):
     """Whether every rank has written its file; not so in a run that has failed or lost ranks."""
     ranks: tuple[int, ...] = ()
     """The ranks that take part."""
+    agree: Callable[[], None] | None = None
+    """If the other ranks may still be writing: waits for them, and raises if any has failed. Collective."""
 
 
 class RankStore(RankReader):
@@ -72,10 +77,19 @@ class RankStore(RankReader):
         io = self.ranks.checkpoint_io
         return whole_files.keeps_everything(io) and (whole_files.direct(io) is io or Background.suits(io))
 
-    def digests(self, main: State) -> set[int]:
-        """Return the digests of the main file for :meth:`write`; only rank 0, which writes it, has any."""
+    def contents(self, main: State, changing: Collection[Tensor]) -> references.Contents | None:
+        """Return the contents of the main file for :meth:`write`; only rank 0, which writes it, has any.
+
+        Args:
+            main: The state.
+            changing: Tensors that will hold other values by then.
+        """
         shares = self.ranks.global_rank == 0 and whole_files.keeps_everything(self.ranks.checkpoint_io)
-        return references.Contents(main).digests if shares and references.worth_it(main) else set()
+        if not (shares and references.worth_it(main)):
+            return None
+        contents = references.Contents(main)
+        contents.expect_changes(changing)
+        return contents
 
     def write(
         self,
@@ -84,9 +98,9 @@ class RankStore(RankReader):
         own: State,
         storage_options: Any = None,
         *,
-        main: Collection[int] = (),
+        main: references.Contents | None = None,
         cuts: references.Cuts | None = None,
-        background: bool = False,
+        unfinished: bool = False,
     ) -> Save:
         """Write this rank's file without the tensors that its disk has elsewhere, and wait for all ranks. Collective.
 
@@ -95,9 +109,10 @@ class RankStore(RankReader):
             step: Names the save.
             own: The contents.
             storage_options: For ``CheckpointIO``.
-            main: The :meth:`digests` of the main file.
+            main: The :meth:`contents` of the main file.
             cuts: The layouts of flat buffers in ``own``.
-            background: Whether to wait only for a copy if the ``CheckpointIO`` is asynchronous. Needs :meth:`commit_state`.
+            unfinished: Whether to leave the wait for other ranks to :meth:`commit_state`, which must follow. With an
+                asynchronous ``CheckpointIO`` this rank then waits only for a copy.
 
         Raises:
             OSError: a rank cannot write; names the file and the node.
@@ -112,11 +127,11 @@ class RankStore(RankReader):
         self._follow(removed, path)
         save = Save(path, tag, len(offers) == ranks.world_size, tuple(offers))
         if save.complete and all(offer[3] for offer in offers.values()):
-            contents = references.Contents(own, cuts)
-            own = contents.without(self._shared.sources(disks, path, tag, contents, main))
+            contents, in_main = references.Contents(own, cuts, main), set() if main is None else main.digests
+            own = contents.without(self._shared.sources(disks, path, tag, contents, in_main))
         file = replica_files.file(path, tag, ranks.global_rank, ranks.world_size)
         io = whole_files.direct(ranks.checkpoint_io)
-        later = background and not ranks.interrupted and Background.suits(ranks.checkpoint_io)
+        later = unfinished and not ranks.interrupted and Background.suits(ranks.checkpoint_io)
         self._background = Background(ranks.checkpoint_io, lambda: ranks.interrupted) if later else None
         state = stamped(snapshot(own) if later else tensors.separated(own), tag)
 
@@ -125,6 +140,9 @@ class RankStore(RankReader):
 
         if self._background is not None:
             self._background.report(tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
+        elif unfinished:
+            outcome = _attempt(write)
+            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", outcome))
         else:
             disks.agreed(f"cannot write {file}", write)
         return save
@@ -142,8 +160,12 @@ class RankStore(RankReader):
         self._committed.add(save.path)
 
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
-        """:meth:`commit` with the contents of the main file. In the background it waits for the files of all ranks."""
+        """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
         background, io = self._background, whole_files.direct(self.ranks.checkpoint_io)
+        ours = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
+        if save.agree is not None and ours and self.ranks.global_rank == 0 and whole_files.is_local(save.path):
+            self._commit_staged(save, save.agree, main)
+            return
 
         def write_main() -> None:
             if background is None:
@@ -152,7 +174,21 @@ class RankStore(RankReader):
                 state = snapshot(main)
                 background.after(save.tag, save.ranks, lambda: io.save_checkpoint(state, save.path, options))
 
+        if save.agree is not None:
+            save.agree()
         self.commit(save, write_main)
+
+    def _commit_staged(self, save: Save, agree: Callable[[], None], main: State) -> None:
+        """Write the main file while the other ranks write theirs: on own disks they have more to write than rank 0 had."""
+        with ExitStack() as stack:
+            outcome = _attempt(lambda: stack.enter_context(whole_files.staged(tensors.separated(main), save.path)))
+            agree()
+
+            def rename() -> None:
+                outcome()
+                stack.close()
+
+            self.commit(save, rename)
 
     def write_alone(self, main: State, path: Any, write: Callable[[State, Any], None]) -> None:
         """Write a main file that may hold views of live tensors."""
@@ -202,6 +238,21 @@ class RankStore(RankReader):
             replica_files.remove(path, tags, keep_folder=path == written)
             if self.remove_more is not None:
                 self.remove_more(path)
+
+
+def _attempt(action: Callable[[], object]) -> Callable[[], None]:
+    """Run an action now. Return a function that raises its error, if any, so that all ranks can learn of it later."""
+    errors: list[Exception] = []
+    try:
+        action()
+    except Exception as error:
+        errors.append(error)
+
+    def outcome() -> None:
+        if errors:
+            raise errors.pop()
+
+    return outcome
 
 
 def stamped(state: State, tag: str) -> State:

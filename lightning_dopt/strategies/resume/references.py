@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import accumulate
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_dopt.comm.checksum import digest
+from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.strategies.resume import tensors
 from lightning_dopt.strategies.resume.resume import SECRET
 from lightning_dopt.strategies.resume.tensors import Path
@@ -40,18 +42,36 @@ class Contents:
     Args:
         state: Of a file.
         cuts: Where flat buffers are cut, so that their parts are found as tensors of other files.
+        known: Another state with some of the same tensors; their digests are not computed again.
     """
 
-    def __init__(self, state: State, cuts: Cuts | None = None) -> None:
+    def __init__(self, state: State, cuts: Cuts | None = None, known: Contents | None = None) -> None:
         self.state, self.cuts = state, {length: list(parts) for length, parts in (cuts or {}).items()}
         self._parts: dict[Hashable, list[tuple[Tensor, int | None]]] = {}
+        self._stale: set[int | None] = set()
+        new: dict[Hashable, Sequence[Tensor]] = {}
         for path, tensor in tensors.found(state):
-            flat = tensors.elements(tensor)
-            if flat is None or flat.nbytes < SMALLEST or SECRET in path or tensors.place(tensor) in self._parts:
+            if not _is_large(tensor) or SECRET in path or (place := tensors.place(tensor)) in new:
                 continue
-            cut = tensor.dim() == 1 and len(flat) in self.cuts and path[0] != KEY  # there they are parts already
-            parts = torch.split(flat, self.cuts[len(flat)]) if cut else [flat]
-            self._parts[tensors.place(tensor)] = [(part, _digest(part)) for part in parts]
+            cut = tensor.dim() == 1 and len(tensor) in self.cuts and path[0] != KEY  # there they are parts already
+            if not cut and known is not None and (parts := known._current(place)):
+                self._parts.setdefault(place, parts)
+            elif place not in self._parts and (flat := tensors.elements(tensor)) is not None:
+                new[place] = torch.split(flat, self.cuts[len(flat)]) if cut else [flat]
+        large = [part for parts in new.values() for part in parts if part.nbytes >= SMALLEST]
+        keys = iter(digest_each((part.view(torch.uint8), _stamp(part.dtype)) for part in large))
+        for place, pieces in new.items():
+            self._parts[place] = [(part, next(keys) if part.nbytes >= SMALLEST else None) for part in pieces]
+
+    def expect_changes(self, changing: Collection[Tensor]) -> None:
+        """Keep later contents from taking over the digests of any view of these tensors."""
+        self._stale |= {tensors.memory(tensor) for tensor in changing}
+
+    def _current(self, place: Hashable) -> list[tuple[Tensor, int | None]]:
+        """The tensor at a place as one part with its digest; empty if it is not here, or may have changed."""
+        parts = self._parts.get(place, [])
+        stale = len(parts) != 1 or None in self._stale or tensors.memory(parts[0][0]) in self._stale
+        return [] if stale else parts
 
     def __iter__(self) -> Iterator[tuple[Tensor, int]]:
         """The parts that have a digest."""
@@ -112,8 +132,8 @@ class Contents:
 
 def worth_it(state: State) -> bool:
     """Return whether a state is large enough for references."""
-    large = (t for _, t in tensors.found(state) if tensors.elements(t) is not None and t.nbytes >= SMALLEST)
-    return sum(tensor.nbytes for tensor in large) >= SMALLEST_FILE
+    sizes = (t.nbytes for _, t in tensors.found(state) if _is_large(t) and tensors.elements(t) is not None)
+    return any(total >= SMALLEST_FILE for total in accumulate(sizes))
 
 
 def sources_of(state: State) -> list[int]:
@@ -131,14 +151,24 @@ class Completion:
     """
 
     def __init__(self, state: State) -> None:
-        self._state = {name: value for name, value in state.items() if name != KEY}
-        self._references: list[State] = state[KEY]["tensors"] if KEY in state else []
-        self._wanted = {part for entry in self._references for part in entry["parts"] if isinstance(part, int)}
         self._found: dict[int, Tensor] = {}
         self._free: set[int] = set()
-        if self._wanted:
+        self.open(state)
+
+    def open(self, state: State) -> None:
+        """Take the contents of the rank's file; again after :meth:`set_aside`."""
+        self._state = {name: value for name, value in state.items() if name != KEY}
+        self._references: list[State] = state[KEY]["tensors"] if KEY in state else []
+        self._wanted = Counter(part for entry in self._references for part in entry["parts"] if isinstance(part, int))
+        if not self.complete:
+            free = set(self._free)
             self.take(state)
-            self._free.clear()  # those are in use already
+            self._free = free  # its own parts are in use already
+
+    def set_aside(self) -> None:
+        """Free the contents of the rank's file while other files are read; only the digests of its references stay."""
+        self._state, self._references = {}, []
+        self._found.clear()
 
     def take(self, source: State) -> None:
         """Keep the parts of another file that are referred to. They must not be used elsewhere afterwards."""
@@ -154,7 +184,7 @@ class Completion:
         return len(self._found) == len(self._wanted)
 
     def state(self) -> State:
-        """Return the state as it was before :meth:`Contents.without`."""
+        """Return the state as it was before :meth:`Contents.without`; once, since parts are freed as they are joined."""
         state = self._state
         values: dict[Path, Tensor] = {}
         for entry in self._references:
@@ -166,8 +196,12 @@ class Completion:
         first = parts[0]
         if len(parts) == 1 and isinstance(first, int) and first in self._free:
             self._free.remove(first)
-            return self._found[first]
-        return torch.cat([self._found[part] if isinstance(part, int) else part for part in parts])
+            return self._used(first)
+        return torch.cat([self._used(part) if isinstance(part, int) else part for part in parts])
+
+    def _used(self, key: int) -> Tensor:
+        self._wanted[key] -= 1
+        return self._found[key] if self._wanted[key] else self._found.pop(key)
 
 
 def completed(read: Callable[[int], State], rank: int, file: str) -> State:
@@ -200,8 +234,12 @@ def _filled(container: Any, values: Mapping[Path, Tensor]) -> Any:
     return tensors.with_entries(container, {key: _filled(container[key], rest) for key, rest in below.items()})
 
 
-def _digest(part: Tensor) -> int | None:
-    """A digest of the bytes and the type of a part; ``None`` if it is too small for a reference."""
-    if part.nbytes < SMALLEST:
-        return None
-    return int(digest(part.view(torch.uint8), int.from_bytes(str(part.dtype).encode()[-7:], "little")))
+def _is_large(tensor: Tensor) -> bool:
+    """Whether a tensor has the bytes for a reference."""
+    return tensor.layout == torch.strided and tensor.numel() * tensor.itemsize >= SMALLEST
+
+
+@cache
+def _stamp(dtype: torch.dtype) -> int:
+    """Makes the digests of equal bytes differ between types."""
+    return int.from_bytes(str(dtype).encode()[-7:], "little")

@@ -10,6 +10,8 @@ from torch import Tensor, strided
 
 Path = tuple[Any, ...]
 """Keys and indices from the top of a state to one of its values."""
+_PLAIN = frozenset({int, float, bool, str, type(None)})
+"""Types of most values in a state, such as those of random generators; they are passed over without a call."""
 
 
 def replaced(value: Any, change: Callable[[Path, Tensor], Any]) -> Any:
@@ -24,7 +26,8 @@ def _replaced(value: Any, change: Callable[[Path, Tensor], Any], path: Path, abo
         return value
     above.add(id(value))
     entries = value.items() if isinstance(value, dict) else enumerate(value)
-    changes = {k: new for k, old in entries if (new := _replaced(old, change, (*path, k), above)) is not old}
+    nested = [(k, old) for k, old in entries if type(old) not in _PLAIN]
+    changes = {k: new for k, old in nested if (new := _replaced(old, change, (*path, k), above)) is not old}
     above.remove(id(value))
     return with_entries(value, changes) if changes else value
 
@@ -68,6 +71,12 @@ def elements(tensor: Tensor) -> Tensor | None:
     return tensor.view(-1) if tensor.is_contiguous() else None
 
 
+def memory(tensor: Tensor) -> int | None:
+    """Return the address of a tensor's storage, which all its views share; ``None`` if it has no single one."""
+    data = tensor.data
+    return data.untyped_storage().data_ptr() if _ordinary(data) else None
+
+
 def _ordinary(tensor: Tensor) -> bool:
     if type(tensor) is not Tensor or tensor.layout != strided:
         return False
@@ -76,7 +85,7 @@ def _ordinary(tensor: Tensor) -> bool:
 
 def alone(tensor: Tensor) -> Tensor:
     """Return a view of the same memory with a storage that ends where it ends: ``torch.save`` writes whole storages."""
-    if elements(tensor) is None or tensor.untyped_storage().nbytes() == tensor.nbytes:
+    if not _ordinary(tensor) or tensor.untyped_storage().nbytes() == tensor.nbytes or elements(tensor) is None:
         return tensor
     first = tensor.storage_offset() * tensor.itemsize
     storage = tensor.untyped_storage()[first : first + tensor.nbytes]
@@ -97,4 +106,10 @@ def each_once(value: Any, change: Callable[[Tensor], Any]) -> Any:
 
 def separated(value: Any) -> Any:
     """Return a state in which each tensor has a storage of its own, without copying any."""
-    return each_once(value, alone)
+    made: dict[Hashable, Tensor] = {}
+
+    def once(_: Path, tensor: Tensor) -> Tensor:
+        view = alone(tensor)
+        return tensor if view is tensor else made.setdefault(place(tensor), view)
+
+    return replaced(value, once)

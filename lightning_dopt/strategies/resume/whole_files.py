@@ -10,8 +10,8 @@ import shutil
 import sys
 import tempfile
 import zipfile
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -118,12 +118,24 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
         fs, target = url_to_fs(str(path))
         fs.mv(url_to_fs(part)[1], target)
         return
+    with _staged(path, write):
+        pass
+
+
+def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> AbstractContextManager[None]:
+    """Write a local checkpoint under a temporary name now; it replaces ``path`` after the block, unless that raises."""
+    return _staged(path, lambda part: _write(checkpoint, part))
+
+
+@contextmanager
+def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Iterator[None]:
     target = real(path)
     folder, part = os.path.dirname(target), f"{target}.part"
     os.makedirs(folder, exist_ok=True)
     try:
         write(part)
         to_disk(part)
+        yield
         os.replace(part, target)
     except BaseException:
         if os.path.exists(part):
