@@ -1,6 +1,6 @@
 """``python -m benchmarks.scale PART``: memory, checkpoints and time at a real model's size, with DDP in the same run. Needs Linux.
 
-cost        resident memory, processor time and checkpoints; --size 100 takes 9 GB and about a minute for each method
+cost        resident memory, processor time and checkpoints; --size 100 takes 9 GB and over a minute for each method
 background  how long training waits for a save with AsyncCheckpointIO
 device      counted bytes on an accelerator, with and without offload
 forecasts   the memory that `dopt describe` forecasts for each named method, and the counted peak
@@ -57,9 +57,11 @@ def device(args: argparse.Namespace) -> Results:
     pretended = ["tests.support.pretended_gpu"] if args.accelerator == "far" else []
     with closing(Ranks(*pretended, measure.__module__)) as ranks:
         for method in args.methods or METHODS:
+            # DDP cannot run on the pretended GPU; on the CPU all of its tensors are counted as the device's.
+            accelerator = "cpu" if method == "ddp" and pretended else args.accelerator
             found: Result = {"size": args.size, "accelerator": args.accelerator}
-            for offload in (False,) if method in ("none", "mean") else (False, True):
-                both = ranks.run(measure, 2, args.accelerator, method, args.size, offload, timeout=900)
+            for offload in (False,) if method in ("none", "ddp", "mean") else (False, True):
+                both = ranks.run(measure, 2, accelerator, method, args.size, offload, not pretended, timeout=900)
                 found |= {name + "_offload" * offload: max(rank[name] for rank in both) for name in both[0]}
             yield method, found
 
@@ -90,7 +92,7 @@ def trained(args: argparse.Namespace) -> Results:
     with tempfile.TemporaryDirectory() as folder:
         start = Path(folder, "start.pt")
         yield "start", pretrain(3 * args.steps // 2, start)
-        for method in args.methods or ("alone", "ddp", "two_bits", "two_bits_32", "two_bits_32_outer"):
+        for method in args.methods or ("alone", "ddp", "sparse", "two_bits"):
             yield method, measure(method, args.steps, start=start)
 
 

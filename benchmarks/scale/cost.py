@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import statistics
 import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +20,10 @@ import lightning_dopt as dopt
 from benchmarks.scale.forks import Result, on_ranks, reset_peak, resident
 from benchmarks.scale.models import Model, tokens
 from lightning_dopt import plans
+from lightning_dopt.strategies.resume.whole_files import WholeFiles
 
 ROUND = 4
-STEPS = 3 * ROUND
+STEPS = 6 * ROUND
 PLANS: dict[str, Callable[[], dopt.Plan]] = {
     "none": lambda: plans.local_sgd(10**6),
     "mean": lambda: dopt.Plan([dopt.Sync(what="gradients")]),
@@ -37,36 +40,39 @@ PLANS: dict[str, Callable[[], dopt.Plan]] = {
     "demo": plans.demo,
     "dgc": plans.dgc,
 }
-METHODS = ("none", "ddp", *list(PLANS)[1:])
+METHODS = ("none", "ddp", "ddp_synced", *list(PLANS)[1:])
 WITH_SGD = ("none_sgd", "demo", "dgc")
 
 
-def trainer(method: str, steps: int, callback: L.Callback, offload: bool = False, **options: Any) -> L.Trainer:
+def strategy(method: str, offload: bool = False) -> Any:
+    """The strategy of a method. ``"ddp_synced"`` waits for the disk when it saves, as this package does."""
+    if method.startswith("ddp"):
+        io = WholeFiles() if method == "ddp_synced" else None
+        return DDPStrategy(gradient_as_bucket_view=True, checkpoint_io=io)
+    return dopt.ReplicaStrategy(plan=PLANS[method](), offload=offload)
+
+
+def trainer(method: str, steps: int, callback: L.Callback, **options: Any) -> L.Trainer:
     """A Trainer of two ranks that does nothing but train."""
-    strategy: Any
-    if method == "ddp":
-        strategy = DDPStrategy(gradient_as_bucket_view=True)
-    else:
-        strategy = dopt.ReplicaStrategy(plan=PLANS[method](), offload=offload)
     silent = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     options = {"accelerator": "cpu", "devices": 2, "num_sanity_val_steps": 0, **silent, **options}
-    return L.Trainer(strategy=strategy, max_steps=steps, callbacks=[callback], **options)
+    return L.Trainer(strategy=strategy(method), max_steps=steps, callbacks=[callback], **options)
 
 
 class Watch(L.Callback):
-    """Measures the second and the third round, then a validation and a save."""
+    """Measures all rounds but the first, then a validation and a save."""
 
     def __init__(self, path: str | None) -> None:
-        self.path, self.found, self._begun = path, dict[str, float](), 0.0
-
-    def on_train_batch_start(self, trainer: L.Trainer, *_: Any) -> None:
-        if trainer.global_step == ROUND:
-            reset_peak()
-            self._begun = time.process_time()
+        self.path, self.found, self._ends = path, dict[str, float](), list[float]()
 
     def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
+        if trainer.global_step % ROUND == 0:
+            self._ends.append(time.process_time())
+        if trainer.global_step == ROUND:
+            reset_peak()
         if trainer.global_step == STEPS:
-            self.found.update(round_s=(time.process_time() - self._begun) / 2, training=resident())
+            rounds = [end - begun for begun, end in pairwise(self._ends)]
+            self.found.update(round_s=statistics.median(rounds), training=resident())
 
     def on_validation_end(self, trainer: L.Trainer, module: L.LightningModule) -> None:
         self.found["validating"] = resident()

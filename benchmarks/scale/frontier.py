@@ -29,7 +29,7 @@ import lightning_dopt as dopt
 from benchmarks import torchft_diloco
 from benchmarks.ranks import interface, run_ranks
 from benchmarks.scale.forks import Result, on_ranks
-from lightning_dopt.compress import Sign
+from lightning_dopt.compress import BlockTopK, Compose, Sign
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.forecast import forecast
 from lightning_dopt_command.slow import interface_bytes
@@ -39,23 +39,31 @@ from recipes.llm.model import warmup_cosine
 RANKS, MBIT, ROUND, LR = 4, 1.0, 50, 3e-3
 LR_TRAINED = 1e-3
 """The learning rate of runs that start from trained weights."""
+SEED_TRAINED = 2
+"""Orders their data: not as in pretraining (0), nor as in the runs by which the sparse method was chosen (1)."""
 STEP_SECONDS = 0.13
 PAUSE = 0.11
 """Seconds that a paced step waits; the optimizer and a few tokens take the rest."""
 
 
-def _two_bits(sync_every: int, outer_lr: float = 0.7) -> dopt.SlowLinkStrategy:
+def _two_bits(sync_every: int) -> dopt.SlowLinkStrategy:
     """Eight fragments, each with an eighth of the round to travel."""
     codec = dopt.ErrorFeedback(Sign(bits=2))
     return dopt.SlowLinkStrategy(
         sync_every,
         fragments=8,
         overlap=sync_every // 8,
-        outer_lr=outer_lr,
         codec=codec,
         evaluate="anchor",
         last_round=True,
     )
+
+
+def _sparse() -> dopt.SlowLinkStrategy:
+    """Rounds of eight steps with a thirty-second of the elements. The residual takes the place of the outer momentum."""
+    codec = dopt.ErrorFeedback(Compose(BlockTopK(1 / 32), Sign(bits=2)))
+    options: dict[str, Any] = {"evaluate": "anchor", "last_round": True}
+    return dopt.SlowLinkStrategy(8, overlap=4, outer_lr=2.0, outer_momentum=0.0, codec=codec, **options)
 
 
 STRATEGIES: dict[str, Callable[[], Any]] = {
@@ -63,7 +71,7 @@ STRATEGIES: dict[str, Callable[[], Any]] = {
     "last_round": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor", last_round=True),
     "two_bits": partial(_two_bits, 48),
     "two_bits_32": partial(_two_bits, 32),
-    "two_bits_32_outer": partial(_two_bits, 32, outer_lr=1.0),
+    "sparse": _sparse,
     "final_mean": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor"),
     "ddp": lambda: "ddp",
 }
@@ -158,7 +166,9 @@ def _rank(method: str, steps: int, folder: str, paced: bool, start: Path | None,
     if paced:
         data = TextFolder(context=2, batch_size=1, max_bytes=100_000, val_fraction=0.0005)
     else:
-        data = TextFolder(context=64, batch_size=8, max_bytes=4_000_000, val_fraction=0.006, seed=int(bool(start)))
+        data = TextFolder(
+            context=64, batch_size=8, max_bytes=4_000_000, val_fraction=0.006, seed=SEED_TRAINED if start else 0
+        )
     data.setup("fit")
     _wait_for_imports(folder)
     begun = time.perf_counter()

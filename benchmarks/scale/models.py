@@ -28,10 +28,11 @@ class Model(L.LightningModule):
 
     Args:
         size: Millions of parameters, or ``"small"``: 2,000 tensors with 9 million parameters together.
-        sgd: Whether the optimizer is SGD, for methods that bring their own momentum; otherwise fused AdamW.
+        sgd: Whether the optimizer is SGD, for methods that bring their own momentum; otherwise AdamW.
+        fused: Whether AdamW is fused on the devices that can; otherwise it has scratch like two of its largest tensors.
     """
 
-    def __init__(self, size: str, sgd: bool = False) -> None:
+    def __init__(self, size: str, sgd: bool = False, fused: bool = True) -> None:
         super().__init__()
         if size == "small":
             width, blocks, words = 64, 167, 8000
@@ -41,7 +42,7 @@ class Model(L.LightningModule):
             blocks, words = max(1, round(0.7 * count / (12 * width**2))), max(WORDS, int(0.3 * count / width))
         self.embedding = nn.Embedding(words, width)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(blocks)))
-        self.sgd = sgd
+        self.sgd, self.fused = sgd, fused
 
     @property
     def nbytes(self) -> int:
@@ -58,7 +59,7 @@ class Model(L.LightningModule):
     def configure_optimizers(self) -> torch.optim.Optimizer:
         if self.sgd:
             return torch.optim.SGD(self.parameters(), lr=1e-4)
-        return torch.optim.AdamW(self.parameters(), lr=1e-4, fused=self.device.type in ("cpu", "cuda"))
+        return torch.optim.AdamW(self.parameters(), lr=1e-4, fused=self.fused and self.device.type in ("cpu", "cuda"))
 
 
 def tokens(batches: int) -> DataLoader[Tensor]:

@@ -375,13 +375,13 @@ class ProcessGroupWorld(PointToPoint):
         """See :meth:`World.all_reduce_max`."""
         if self._via_rank_zero:
             return self._fold(tensor, _maximum_, label, True)
-        if self._sends_flags_directly:
+        if self._sends_directly:
             return self._max_at_once(tensor, label)
         self.ledger.sent(label, 0, self._reduce_bytes(tensor))
         return self._reduce(tensor, dist.ReduceOp.MAX, label, 0.0)
 
     @property
-    def _sends_flags_directly(self) -> bool:
+    def _sends_directly(self) -> bool:
         return self.size <= SENT_AT_ONCE and not self._partial and dist.get_backend(self.group) == "gloo"
 
     def _max_at_once(self, tensor: Tensor, label: str) -> Pending:
@@ -427,7 +427,7 @@ class ProcessGroupWorld(PointToPoint):
         self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
     ) -> Pending:
         """See :meth:`World.gather_messages`. Large ones go from rank to rank: gloo's all-gather holds all rows twice."""
-        direct = self.size > 1 and self.links is None and self._sends_flags_directly and on_host(payload)
+        direct = self.size > 1 and self.links is None and self._sends_directly and on_host(payload)
         if not direct or payload.nbytes < _LARGE:
             return self.all_gather(payload, label)
         self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size), 0, self.size - 1)

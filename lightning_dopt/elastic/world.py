@@ -197,7 +197,7 @@ class ElasticWorld(ProcessGroupWorld):
         return not tensor.is_cpu
 
     @property
-    def _sends_flags_directly(self) -> bool:
+    def _sends_directly(self) -> bool:
         return False  # members change
 
     def _start_reduce(self, tensor: Tensor, op: Any) -> Any:
