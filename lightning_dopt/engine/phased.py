@@ -49,17 +49,20 @@ class PhasedChannel(Channel):
     ) -> None:
         super().__init__(sync, lane, world, seed, label, share, checksum)
         self.compressor, _ = as_compressor(sync.codec)
-        self.channels = [
-            make_channel(_in_phase(sync, k, codec), lane, world, seed, label, checksum=checksum)
-            for k, codec in enumerate(self.compressor.codecs)
-        ]
-        first = self.channels[0].state
-        for channel in [self, *self.channels]:
-            channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
-            channel.state.by_neighbor = first.by_neighbor
-            channel.state.works_in = first.works_in
-            channel.transfers.buffers = self.buffers
+        self.state.memory = {}  # the first phase has the memory; that of each other one is freed before the next is made
+        self.channels: list[Channel] = []
+        for k, codec in enumerate(self.compressor.codecs):
+            self.channels.append(make_channel(_in_phase(sync, k, codec), lane, world, seed, label, checksum=checksum))
+            self._share_state(self.channels[-1])
+        self._share_state(self)
         self.overwrites = all(channel.overwrites for channel in self.channels)
+
+    def _share_state(self, channel: Channel) -> None:
+        first = self.channels[0].state
+        channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
+        channel.state.by_neighbor = first.by_neighbor
+        channel.state.works_in = first.works_in
+        channel.transfers.buffers = self.buffers
 
     def at(self, round_: int) -> Channel:
         """See :meth:`Channel.at`."""

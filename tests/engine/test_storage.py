@@ -165,6 +165,15 @@ def test_between_steps_a_method_holds_only_the_state_of_its_equations(plan, held
     assert alive[1] - alive[0] == pytest.approx(held, abs=0.1)
 
 
+def test_the_phases_of_a_codec_do_not_hold_a_memory_each_at_the_start():
+    peaks = []
+    for warmup in ((), (0.25, 0.0625, 0.015625, 0.004)):
+        with Allocations() as counted:
+            simulation(plans.dgc(warmup=warmup), 1, {"w": (128, 128)})
+        peaks.append(counted.peak["cpu"] / (4 * 128 * 128))
+    assert peaks[1] - peaks[0] <= 2.1  # momentum and velocity of one more phase
+
+
 @pytest.mark.parametrize("steps", [4, 6])
 def test_a_last_round_is_the_round_that_would_have_been_due(steps):
     plan = plans.diloco(4, codec=Int8())
