@@ -28,6 +28,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments import lightning as lightning_environment
+from torch.utils.data import BatchSampler, DataLoader
 
 from lightning_dopt import ProcessGroupWorld
 from tests.support import startup
@@ -231,3 +232,17 @@ def _nothing_stays() -> Iterator[None]:
             os.environ.pop(name, None)
     if dist.is_initialized():
         dist.destroy_process_group()
+    for base in (DataLoader, BatchSampler):
+        if hasattr(base.__init__, "__wrapped__"):
+            _unwrap(base)
+
+
+def _unwrap(cls: type) -> None:
+    """Undo Lightning's wrappers around a class and its subclasses: it leaves them in place if a hook for a loader raises."""
+    for name in ("__init__", "__setattr__", "__delattr__"):
+        while "lightning/fabric" in getattr(getattr(vars(cls).get(name), "__code__", None), "co_filename", ""):
+            setattr(cls, name, vars(cls)[name].__wrapped__)
+        if f"__old{name}" in vars(cls):
+            delattr(cls, f"__old{name}")
+    for subclass in cls.__subclasses__():
+        _unwrap(subclass)
