@@ -197,8 +197,7 @@ def test_memory_is_what_the_engine_holds() -> None:
         return {k: v / (4 * P) for k, v in forecast(plan, 4, SHAPES, 1).memory.items()}
 
     assert used(plans.local_sgd(3)) == {}
-    largest = max(map(math.prod, SHAPES.values())) / P  # Nesterov's step needs one tensor more
-    assert used(plans.diloco(3)) == {"anchors": 1.0, "outer optimizer": 1.0, "in flight": largest}
+    assert used(plans.diloco(3)) == {"anchors": 1.0, "outer optimizer": 1.0}
     messages = 5 * TopK(0.1).payload_bytes((P,)) / (4 * P)  # its own, and those gathered from four ranks
     ef21 = {
         "gradient copy": 1.0,
@@ -209,13 +208,14 @@ def test_memory_is_what_the_engine_holds() -> None:
     assert used(plans.compressed_ddp(EF21(TopK(0.1))).guarded(False, "skip")) == {**ef21, "kept for undo": 2.0}
     assert used(plans.compressed_ddp(EF21(TopK(0.1))).guarded(False, "ignore")) == ef21
     rates = 8 * len(SHAPES) / (4 * P)  # the learning rate of each tensor
+    largest = max(map(math.prod, SHAPES.values())) / P
     diffusion = used(plans.gossip(Ring(), correction="exact_diffusion"))
     # as sent, message, two neighbors', result; and one tensor while it is corrected
     assert diffusion == {"corrections": 1.0 + rates, "in flight": pytest.approx(5.0 + largest)}
     adaptive = forecast(Plan([Sync(outer=Adam())]), 4, SHAPES, 1).memory["outer optimizer"]
     assert adaptive == 2 * 4 * P + 4 * len(SHAPES)  # two moments, and a step count per tensor
     eager = Plan([Sync(when=Every(3), outer=Nesterov(0.2, 0.5), apply=OneRound("own_share"))])
-    assert used(eager)["in flight"] == pytest.approx(4.0 + largest)  # two rounds, each with its message and own share
+    assert used(eager)["in flight"] == pytest.approx(4.0)  # two rounds, each with its message and own share
 
 
 def test_many_workers_are_quick() -> None:

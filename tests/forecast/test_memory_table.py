@@ -151,7 +151,7 @@ def test_where_copies_differ_from_the_specified_method_it_is_for_a_reason() -> N
     assert copies(plans.co2(gap_aware=True)) == pytest.approx(2, abs=0.01)
     assert copies(plans.eager_diloco()) == 2
     in_flight = forecast(plans.eager_diloco(), 8, {"x.weight": (1000, 100)}, 1).memory["in flight"]
-    assert in_flight == 5 * 4e5  # a round's message and own share, those of the next, and a tensor for Nesterov's step
+    assert in_flight == 4 * 4e5  # a round's message and own share, and those of the next
     assert copies(plans.fedspeed()) == 5
     assert copies(plans.fedspeed(rho=0.0, dual_mean="participants")) == 3
     assert copies(plans.savic(scope="local")) == 0
