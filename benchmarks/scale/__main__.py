@@ -92,16 +92,17 @@ def trained(args: argparse.Namespace) -> Results:
     with tempfile.TemporaryDirectory() as folder:
         start = Path(folder, "start.pt")
         yield "start", pretrain(3 * args.steps // 2, start)
-        for method in args.methods or ("alone", "ddp", "sparse", "two_bits"):
+        for method in args.methods or ("alone", "ddp", "sparse", "two_bits", "two_bits_plain"):
             yield method, measure(method, args.steps, start=start)
 
 
 def paced(args: argparse.Namespace) -> Results:
-    from benchmarks.scale.frontier import measure
+    from benchmarks.scale.frontier import PAUSE, measure
 
-    for method in args.methods or ("alone", "last_round", "two_bits"):
-        found = measure(method, args.steps, paced=True)
-        yield method, {name: value for name, value in found.items() if name != "loss"}
+    pause = args.pause or PAUSE
+    for method in args.methods or ("alone", "two_bits", "sparse"):
+        found = measure(method, args.steps, pause)
+        yield f"{pause}/{method}", {name: value for name, value in found.items() if name != "loss"}
 
 
 def link(args: argparse.Namespace) -> Results:
@@ -123,6 +124,7 @@ def main() -> None:
     parser.add_argument("--no-saves", action="store_true", help="cost: leave out saving and resuming")
     parser.add_argument("--accelerator", default="far", help="device: 'cuda' needs two GPUs; 'far' is pretended")
     parser.add_argument("--steps", type=int, default=400, help="frontier, trained, paced, link: optimizer steps")
+    parser.add_argument("--pause", type=float, help="paced: seconds that a step waits; by default 0.11")
     parser.add_argument("--json", type=Path, default=RESULTS, help="another file of results")
     args = parser.parse_args()
     for name, result in parts[args.part](args):

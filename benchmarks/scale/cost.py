@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import statistics
 import tempfile
 import time
@@ -79,6 +80,7 @@ class Watch(L.Callback):
 
     def on_train_epoch_end(self, trainer: L.Trainer, module: L.LightningModule) -> None:
         if self.path is not None:
+            gc.collect()  # the first full collection, of all that was imported, takes as long as a small save
             wall, processor = time.perf_counter(), time.thread_time()
             trainer.save_checkpoint(self.path)
             self.found.update(save_wall_s=time.perf_counter() - wall, save_s=time.thread_time() - processor)

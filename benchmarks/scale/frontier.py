@@ -43,33 +43,29 @@ SEED_TRAINED = 2
 """Orders their data: not as in pretraining (0), nor as in the runs by which the sparse method was chosen (1)."""
 STEP_SECONDS = 0.13
 PAUSE = 0.11
-"""Seconds that a paced step waits; the optimizer and a few tokens take the rest."""
+"""Seconds that a paced step waits by default; the optimizer and a few tokens take the rest."""
 
 
-def _two_bits(sync_every: int) -> dopt.SlowLinkStrategy:
+def _two_bits(sync_every: int, **outer: Any) -> dopt.SlowLinkStrategy:
     """Eight fragments, each with an eighth of the round to travel."""
     codec = dopt.ErrorFeedback(Sign(bits=2))
     return dopt.SlowLinkStrategy(
-        sync_every,
-        fragments=8,
-        overlap=sync_every // 8,
-        codec=codec,
-        evaluate="anchor",
-        last_round=True,
+        sync_every, fragments=8, overlap=sync_every // 8, codec=codec, evaluate="anchor", last_round=True, **outer
     )
 
 
 def _sparse() -> dopt.SlowLinkStrategy:
-    """Rounds of eight steps with a thirty-second of the elements. The residual takes the place of the outer momentum."""
-    codec = dopt.ErrorFeedback(Compose(BlockTopK(1 / 32), Sign(bits=2)))
+    """Rounds of ten steps with a fortieth of the elements. The residual takes the place of the outer momentum."""
+    codec = dopt.ErrorFeedback(Compose(BlockTopK(1 / 40), Sign(bits=2)))
     options: dict[str, Any] = {"evaluate": "anchor", "last_round": True}
-    return dopt.SlowLinkStrategy(8, overlap=4, outer_lr=2.0, outer_momentum=0.0, codec=codec, **options)
+    return dopt.SlowLinkStrategy(10, overlap=6, outer_lr=2.0, outer_momentum=0.0, codec=codec, **options)
 
 
 STRATEGIES: dict[str, Callable[[], Any]] = {
     "alone": lambda: dopt.ReplicaStrategy(evaluate="local"),
     "last_round": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor", last_round=True),
     "two_bits": partial(_two_bits, 48),
+    "two_bits_plain": partial(_two_bits, 40, outer_lr=1.5, outer_momentum=0.0),
     "two_bits_32": partial(_two_bits, 32),
     "sparse": _sparse,
     "final_mean": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor"),
@@ -83,22 +79,28 @@ WITHOUT_LIMIT = ("alone", "ddp")
 class Pause(L.Callback):
     """Waits in every step, without a core."""
 
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+
     def on_before_backward(self, *_: Any) -> None:
-        time.sleep(PAUSE)
+        time.sleep(self.seconds)
 
 
 def pretrain(steps: int, file: Path) -> Result:
     """Train with DDP, and store the weights that all ranks of later runs load, as they would a pretrained model."""
     with tempfile.TemporaryDirectory() as folder:
-        return on_ranks(partial(_rank, "ddp", steps, folder, False, None, file), RANKS)[0]
+        return on_ranks(partial(_rank, "ddp", steps, folder, 0.0, None, file), RANKS)[0]
 
 
-def measure(method: str, steps: int, paced: bool = False, start: Path | None = None) -> Result:
-    """Return rank 0's seconds, the bytes of its interface, and the loss of the final model. ``start`` holds trained weights."""
+def measure(method: str, steps: int, pause: float = 0.0, start: Path | None = None) -> Result:
+    """Return rank 0's seconds, the bytes of its interface, and the loss of the final model.
+
+    ``pause`` makes it a paced run, and ``start`` holds trained weights.
+    """
     with tempfile.TemporaryDirectory() as folder:
         if method in WITHOUT_LIMIT:
-            return on_ranks(partial(_rank, method, steps, folder, paced, start), RANKS)[0]
-        options = [method, f"--steps={steps}", f"--folder={folder}", *["--paced"] * paced]
+            return on_ranks(partial(_rank, method, steps, folder, pause, start), RANKS)[0]
+        options = [method, f"--steps={steps}", f"--folder={folder}", f"--pause={pause}"]
         options += [f"--start={start}"] if start else []
         found = run_ranks(__name__, options, RANKS, mbit=MBIT)
     if found is None:
@@ -114,8 +116,8 @@ def computed(method: str, steps: int) -> Result:
     return {"sent": cost.total_bytes, "seconds": cost.total_seconds, "alone": steps * STEP_SECONDS}
 
 
-def _with_trainer(method: str, model: ByteGPT, data: TextFolder, steps: int, folder: str, paced: bool) -> None:
-    callbacks = [ModelCheckpoint(folder, every_n_train_steps=steps // 4), *[Pause()] * paced]
+def _with_trainer(method: str, model: ByteGPT, data: TextFolder, steps: int, folder: str, pause: float) -> None:
+    callbacks = [ModelCheckpoint(folder, every_n_train_steps=steps // 4), *([Pause(pause)] if pause else [])]
     local = int(os.environ.get("LOCAL_WORLD_SIZE", RANKS if method in WITHOUT_LIMIT else 1))
     trainer = L.Trainer(
         strategy=STRATEGIES[method](), accelerator="cpu", devices=local, num_nodes=RANKS // local, max_steps=steps,
@@ -155,7 +157,7 @@ def _wait_for_imports(folder: str) -> None:
         time.sleep(0.05)
 
 
-def _rank(method: str, steps: int, folder: str, paced: bool, start: Path | None, end: Path | None = None) -> Result:
+def _rank(method: str, steps: int, folder: str, pause: float, start: Path | None, end: Path | None = None) -> Result:
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     L.seed_everything(0, verbose=False)
@@ -163,7 +165,7 @@ def _rank(method: str, steps: int, folder: str, paced: bool, start: Path | None,
     model = ByteGPT(n_layer=4, n_head=4, n_embd=144, context=64, lr=lr, warmup_steps=steps // 10, max_steps=steps)
     if start:
         model.load_state_dict(torch.load(start))
-    if paced:
+    if pause:
         data = TextFolder(context=2, batch_size=1, max_bytes=100_000, val_fraction=0.0005)
     else:
         data = TextFolder(
@@ -175,7 +177,7 @@ def _rank(method: str, steps: int, folder: str, paced: bool, start: Path | None,
     if method == "torchft":
         _with_torchft(model, data, steps, folder)
     else:
-        _with_trainer(method, model, data, steps, f"{folder}/run", paced)
+        _with_trainer(method, model, data, steps, f"{folder}/run", pause)
     seconds, name = time.perf_counter() - begun, interface()
     if os.environ["RANK"] != "0":
         return {}
@@ -193,8 +195,8 @@ if __name__ == "__main__":
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--folder", required=True)
     parser.add_argument("--json", type=Path, required=True)
-    parser.add_argument("--paced", action="store_true")
+    parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--start", type=Path)
     args = parser.parse_args()
-    if result := _rank(args.method, args.steps, args.folder, args.paced, args.start):
+    if result := _rank(args.method, args.steps, args.folder, args.pause, args.start):
         args.json.write_text(json.dumps(result))

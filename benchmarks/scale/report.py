@@ -13,6 +13,7 @@ MACHINE = "two virtual CPU cores, shared with other work"
 NAMES = {
     "none": "no communication",
     "ddp": "DDP, gradients as bucket views",
+    "ddp_synced": "DDP that waits for the disk",
     "mean": "mean gradient",
     "int8": "compressed DDP, `Int8`",
     "powersgd": "PowerSGD",
@@ -30,9 +31,10 @@ NAMES = {
 RUNS = {
     "alone": "no communication, no limit",
     "ddp": "DDP, no limit",
+    "sparse": "sparse, rounds of 10",
     "two_bits": "two bits, rounds of 48",
+    "two_bits_plain": "two bits, rounds of 40, no momentum",
     "two_bits_32": "two bits, rounds of 32",
-    "two_bits_32_outer": "two bits, rounds of 32, `outer_lr=1.0`",
     "last_round": "four bits, rounds of 50",
     "final_mean": "four bits, rounds of 50, final mean",
     "torchft": "torchft's DiLoCo",
@@ -57,17 +59,19 @@ def _cell(value: float | None, digits: int = 1) -> str | None:
 
 def _cost(size: str) -> Table:
     results = _part(f"cost/{size}")
-    figures = ["training", "validating", "saving", "resuming", "disk", "save_s"]
+    figures = ["training", "validating", "saving", "resuming", "disk", "save_wall_s"]
     figures = [name for name in figures if "saving" in results["none"] or name == "training"]
     rows = [
         [NAMES[method], *(_cell(results[method].get(name)) for name in figures), _cell(results[method]["extra"], 0)]
         for method in NAMES
         if method in results
     ]
-    heads = {"training": "memory", "disk": "checkpoint", "save_s": "seconds to save"}
+    heads = {"training": "memory", "disk": "checkpoint", "save_wall_s": "seconds to save"}
     columns = ["method", *(heads.get(name, name) for name in figures), "extra"]
     command = f"{COMMAND} cost --size {size}" + ("" if "disk" in figures else " --no-saves")
-    return Table(columns, rows, command, MACHINE, "one run each; times vary by about a third")
+    return Table(
+        columns, rows, command, MACHINE, "one run each, the median of five rounds; times vary by about a third"
+    )
 
 
 def cost_100() -> Table:
@@ -107,11 +111,18 @@ def device() -> Table:
 
 
 def forecasts() -> Table:
-    """The methods with a forecast of memory that is off."""
+    """The methods with the least exact forecasts of memory."""
     results = _part("forecasts")
     near = [name for name, r in results.items() if abs(r["forecast"] - r["counted"]) <= 0.1 * r["counted"]]
+    by_error = sorted(
+        results,
+        key=lambda name: (
+            -abs(results[name]["forecast"] - results[name]["counted"]) / max(results[name]["counted"], 0.01)
+        ),
+    )
     rows: list[list[object]] = [[f"{len(near)} of the {len(results)} methods are within 10 %", None, None]]
-    rows += [[f"`{name}`", r["forecast"], r["counted"]] for name, r in results.items() if name not in near]
+    furthest = by_error[: max(3, len(results) - len(near))]
+    rows += [[f"`{name}`", results[name]["forecast"], results[name]["counted"]] for name in furthest]
     return Table(["method", "forecast", "counted"], rows, f"{COMMAND} forecasts", "CPU", "none, the bytes are counted")
 
 
@@ -144,7 +155,7 @@ def link() -> Table:
     return Table(columns, rows, f"{COMMAND} link", "none, the figures are computed", "none")
 
 
-def _runs(part: str, loss: bool) -> Table:
+def _runs(part: str, loss: bool, spread: str = "one run each") -> Table:
     results, rows = _part(part), []
     for method in (method for method in RUNS if method in results):
         result = results[method]
@@ -152,7 +163,7 @@ def _runs(part: str, loss: bool) -> Table:
         times = _cell(result["seconds"], 0), _cell(result["seconds"] / results["alone"]["seconds"], 2)
         rows.append([RUNS[method], *[_cell(result.get("loss"), 3)] * loss, _cell(megabytes), *times])
     columns = ["method", *["final loss"] * loss, "MB sent by rank 0", "seconds", "times the run without communication"]
-    return Table(columns, rows, f"{COMMAND} {part}", MACHINE, "one run each")
+    return Table(columns, rows, f"{COMMAND} {part.replace('/', ' --pause ')}", MACHINE, spread)
 
 
 def frontier() -> Table:
@@ -162,9 +173,16 @@ def frontier() -> Table:
 
 def trained() -> Table:
     """The same from trained weights."""
-    return _runs("trained", loss=True)
+    repeated = {method: result["runs"] for method, result in _part("trained").items() if "runs" in result}
+    ranges = [f"{RUNS[m]}: the median of {len(t)}, from {min(t):.0f} to {max(t):.0f} s" for m, t in repeated.items()]
+    return _runs("trained", loss=True, spread="; ".join(["one run each", *ranges]))
 
 
 def paced() -> Table:
     """The same with steps that wait."""
-    return _runs("paced", loss=False)
+    return _runs("paced/0.11", loss=False)
+
+
+def paced_longer() -> Table:
+    """The same with steps as long as those of the real runs."""
+    return _runs("paced/0.2", loss=False)
