@@ -37,6 +37,7 @@ class Channel:
         label: Name in the ledger and in errors.
         share: Part of the sync's elements that are in this lane.
         checksum: Whether messages end with a checksum, see :class:`~lightning_dopt.Plan`.
+        shared_memory: Whether it will get the state of the codec's memory from another channel, and creates none.
     """
 
     by_neighbor: bool = False
@@ -46,7 +47,16 @@ class Channel:
     """Index of the compressor, if a correction decides when it changes; else it follows from the rounds."""
 
     def __init__(
-        self, sync: Sync, lane: Lane, world: World, seed: int, label: str, share: float = 1.0, checksum: bool = False
+        self,
+        sync: Sync,
+        lane: Lane,
+        world: World,
+        seed: int,
+        label: str,
+        share: float = 1.0,
+        checksum: bool = False,
+        *,
+        shared_memory: bool = False,
     ) -> None:
         self.sync, self.lane, self.world, self.seed, self.label = sync, lane, world, seed, label
         self.encoder = Encoder(sync.codec, lane, world, label, share)
@@ -68,7 +78,9 @@ class Channel:
         """Both legs of a mean, if messages travel in two phases."""
         self.state = ChannelState(
             device=lane.live.device,
-            memory=self.memory.state(start) if self.memory is not None and not self.by_neighbor else {},
+            memory=self.memory.state(start)
+            if self.memory is not None and not (self.by_neighbor or shared_memory)
+            else {},
             combine=sync.combine.state(start, sync.topology, world.size, world.rank),
             relay=self.two_phase.state,
             by_neighbor=self.by_neighbor,

@@ -19,7 +19,15 @@ from lightning_dopt.topology import Sites
 
 
 def make_channel(
-    sync: Sync, lane: Lane, world: World, seed: int, label: str, share: float = 1.0, checksum: bool = False
+    sync: Sync,
+    lane: Lane,
+    world: World,
+    seed: int,
+    label: str,
+    share: float = 1.0,
+    checksum: bool = False,
+    *,
+    shared_memory: bool = False,
 ) -> Channel:
     """The channel for one lane of a sync; for the arguments see :class:`Channel`."""
     size, n = sync.topology.site_size, world.size
@@ -35,7 +43,7 @@ def make_channel(
     kind: type[Channel] = NeighborChannel if needs_copies(sync, world) else Channel
     if as_compressor(sync.codec)[0].codecs:
         kind = PhasedChannel
-    return kind(sync, lane, world, seed, label, share, checksum)
+    return kind(sync, lane, world, seed, label, share, checksum, shared_memory=shared_memory)
 
 
 class PhasedChannel(Channel):
@@ -45,24 +53,31 @@ class PhasedChannel(Channel):
     """
 
     def __init__(
-        self, sync: Sync, lane: Lane, world: World, seed: int, label: str, share: float = 1.0, checksum: bool = False
+        self,
+        sync: Sync,
+        lane: Lane,
+        world: World,
+        seed: int,
+        label: str,
+        share: float = 1.0,
+        checksum: bool = False,
+        *,
+        shared_memory: bool = False,
     ) -> None:
-        super().__init__(sync, lane, world, seed, label, share, checksum)
+        super().__init__(sync, lane, world, seed, label, share, checksum, shared_memory=True)
         self.compressor, _ = as_compressor(sync.codec)
-        self.state.memory = {}  # the first phase has the memory; that of each other one is freed before the next is made
-        self.channels: list[Channel] = []
-        for k, codec in enumerate(self.compressor.codecs):
-            self.channels.append(make_channel(_in_phase(sync, k, codec), lane, world, seed, label, checksum=checksum))
-            self._share_state(self.channels[-1])
-        self._share_state(self)
-        self.overwrites = all(channel.overwrites for channel in self.channels)
-
-    def _share_state(self, channel: Channel) -> None:
+        phases = [_in_phase(sync, k, codec) for k, codec in enumerate(self.compressor.codecs)]
+        self.channels = [
+            make_channel(phase, lane, world, seed, label, checksum=checksum, shared_memory=shared_memory or k > 0)
+            for k, phase in enumerate(phases)
+        ]
         first = self.channels[0].state
-        channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
-        channel.state.by_neighbor = first.by_neighbor
-        channel.state.works_in = first.works_in
-        channel.transfers.buffers = self.buffers
+        for channel in [self, *self.channels]:
+            channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
+            channel.state.by_neighbor = first.by_neighbor
+            channel.state.works_in = first.works_in
+            channel.transfers.buffers = self.buffers
+        self.overwrites = all(channel.overwrites for channel in self.channels)
 
     def at(self, round_: int) -> Channel:
         """See :meth:`Channel.at`."""

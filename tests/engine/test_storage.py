@@ -171,7 +171,7 @@ def test_the_phases_of_a_codec_do_not_hold_a_memory_each_at_the_start():
         with Allocations() as counted:
             simulation(plans.dgc(warmup=warmup), 1, {"w": (128, 128)})
         peaks.append(counted.peak["cpu"] / (4 * 128 * 128))
-    assert peaks[1] - peaks[0] <= 2.1  # momentum and velocity of one more phase
+    assert peaks[1] == pytest.approx(peaks[0], abs=0.1)
 
 
 @pytest.mark.parametrize("steps", [4, 6])
