@@ -133,6 +133,8 @@ async def agree_on_model(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]
     while content is None:
         content = await polled(client, lambda: client.read_whole(MODEL), "the closer to start training", math.inf)
     run: dict[str, Any] = json.loads(content)
+    if "facts" in run:  # runs of earlier releases have none
+        _compare_facts(client, run["facts"], own["facts"])
     for name in {**run["shapes"], **own["shapes"]}:
         theirs, mine = (side["shapes"].get(name, "not trained") for side in (run, own))
         if theirs != mine:
@@ -147,6 +149,26 @@ async def agree_on_model(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]
             "order of parameters and release"
         )
     return run
+
+
+def _compare_facts(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    for name in own:
+        if name in run and run[name] != own[name]:
+            theirs, mine = _excerpts(*(json.dumps(side[name], sort_keys=True) for side in (run, own)))
+            raise ValueError(
+                f"{client.store.url}: all sites must agree in {name!r}, which is {theirs} in the run and {mine} here; take the "
+                "run's, or another address"
+            )
+    if names := sorted(run.keys() ^ own.keys()):
+        client.warn(f"{', '.join(names)} cannot be compared: either the run or this site lacks them in shared_facts()")
+
+
+def _excerpts(*texts: str) -> list[str]:
+    """Shorten long texts to the place where they begin to differ."""
+    if max(map(len, texts)) <= 80:
+        return list(texts)
+    first = max(len(os.path.commonprefix(texts)) - 30, 0)
+    return ["..." * (first > 0) + text[first : first + 80] + "..." * (len(text) > first + 80) for text in texts]
 
 
 async def _probe(client: Client, token: str) -> None:

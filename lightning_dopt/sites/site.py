@@ -111,13 +111,20 @@ class Site:
 
     # ------------------------------------------------------------------ start
 
-    async def join(self, frozen: str = "", start: int = 0, own: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    async def join(
+        self,
+        frozen: str = "",
+        start: int = 0,
+        own: Mapping[str, Any] | None = None,
+        facts: Mapping[str, Any] | None = None,
+    ) -> dict[str, Any]:
         """Give the live tensors the run's anchors, and move :attr:`step` to the run's. A new run starts from them.
 
         Args:
             frozen: Hash of the weights that are not trained.
             start: The step of the checkpoint that it resumes from; a new run begins there.
             own: From :meth:`state_dict`. If the run has not moved since, the site continues exactly where it was.
+            facts: JSON values in which all sites must agree, by name.
 
         Returns:
             The description of the run's model.
@@ -127,7 +134,7 @@ class Site:
         """
         entry, end = self.entry, self.last_step
         about = {**self.layout.describe(), "frozen": frozen, "start": start, "end": end, "creator": entry.token}
-        model = await joining.agree_on_model(entry, about)
+        model = await joining.agree_on_model(entry, about | {"facts": dict(facts or {})})
         self.created = model["creator"] == entry.token
         self.member = Member(**vars(entry), layout=self.layout, start=model["start"])
         held = {fragment: Anchor(fragment, await self._read(fragment)) for fragment in self.layout.fragments}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning.pytorch import Callback
+from lightning.pytorch import Callback, LightningDataModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from safetensors.torch import load_file
@@ -267,6 +267,26 @@ def test_all_ranks_are_told_that_the_frozen_weights_differ(tmp_path):
             trainer(site(tmp_path, name="b"), max_steps=6).fit(frozen(2), regression())
 
     on_ranks(work)
+
+
+def test_a_site_with_other_shared_facts_is_refused_before_it_trains(tmp_path):
+    def fit(steps, template, classes):
+        module, data = Regressor(), LightningDataModule.from_datasets(regression().dataset, batch_size=4)
+        module.shared_facts, data.shared_facts = lambda: {"template": template}, lambda: {"classes": classes}
+        trainer(site(tmp_path), 1, max_steps=steps).fit(module, data)
+
+    fit(3, "x" * 500, ("blue", "green"))
+    with pytest.raises(
+        ValueError, match=r"""'classes', which is ."blue", "green". in the run and ."green", "red". here"""
+    ):
+        fit(6, "x" * 500, ["green", "red"])
+    with pytest.raises(ValueError, match=r"'template', which is \.\.\.x{80}\.\.\. in the run and \.\.\.x{30}y"):
+        fit(6, "x" * 200 + "y", ["blue", "green"])
+    with pytest.raises(ValueError, match="'classes' must be a JSON value"):
+        fit(6, "", {"blue"})
+    assert records(files(tmp_path))[-1]["step"] == 3
+    fit(6, "x" * 500, ["blue", "green"])
+    assert records(files(tmp_path))[-1]["step"] == 6
 
 
 def test_a_signal_to_any_rank_ends_the_wait_for_other_sites(tmp_path, monkeypatch):

@@ -28,6 +28,7 @@ from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.sites import _private
 from lightning_dopt.strategies.sites.constants import constants
+from lightning_dopt.strategies.sites.facts import shared_facts
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.tensors import SiteTensors
@@ -117,7 +118,7 @@ class SiteRounds(Callback):
         present = tensors.present()
         self.writes = Writes(present[name] for name in tensors.parameters)
         with self._copies.following():
-            state = self._run(partial(self._join, own, trainer.global_step))
+            state = self._run(partial(self._join, own, trainer.global_step, shared_facts(trainer)))
         self.writes.synced()
         self.active = True
         self._joined, self._waited_before = time.perf_counter(), self._ledger.entry(LABEL).stall_s
@@ -137,9 +138,9 @@ class SiteRounds(Callback):
             if fragment["live"]:
                 await self.leader.write(fragment["live"])
 
-    async def _join(self, own: dict[str, Any] | None, step: int) -> dict[str, Any]:
+    async def _join(self, own: dict[str, Any] | None, step: int, facts: dict[str, Any]) -> dict[str, Any]:
         site = self.site
-        model = await site.join(self._frozen, step, own)
+        model = await site.join(self._frozen, step, own, facts)
         url, name = site.client.store.url, site.options.name
         if model["end"] != site.last_step and not site.ended:
             rank_zero_warn(

@@ -278,6 +278,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     and any speed. ``max_steps`` and ``global_step`` count the steps of the run, so a site that joins or is slow skips some.
     Validation, checkpoints and the result of ``fit`` are the run's model after the last round. A site's weight follows its samples,
     or what the module's ``loss_count(batch)`` returns. With ``DOPT_SECRET`` in the environment every object is encrypted.
+    Module and data module may have a method ``shared_facts()`` that returns JSON values by name, such as the classes. A site
+    with other values than the run's first is refused.
 
     Args:
         url: A folder, or ``s3://``, ``gs://`` or ``az://`` with a bucket and a path; ``None`` reads ``DOPT_STORE``.
