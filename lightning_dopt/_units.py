@@ -47,6 +47,14 @@ def as_seconds(seconds: float) -> str:
     return fitting(SECONDS, seconds).written(seconds, 4)
 
 
+def as_clock(seconds: float) -> str:
+    """Format a duration: ``200`` as ``"3:20"``, ``7865`` as ``"2:11:05"``, and ``300000`` as ``"3.5 days"``."""
+    if seconds >= 2 * 86400:
+        return f"{seconds / 86400:,.1f} days"
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
+
+
 def model_size(shapes: Mapping[str, Sequence[int]]) -> str:
     """Format the parameters, tensors and float32 bytes of a model."""
     count = sum(math.prod(shape) for shape in shapes.values())

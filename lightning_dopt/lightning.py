@@ -57,6 +57,9 @@ Trainer = pytorch.Trainer
 Accelerator = pytorch.accelerators.Accelerator
 ModelCheckpoint = pytorch.callbacks.ModelCheckpoint
 OnExceptionCheckpoint = pytorch.callbacks.OnExceptionCheckpoint
+EarlyStopping = pytorch.callbacks.EarlyStopping
+ProgressBar = pytorch.callbacks.ProgressBar
+Timer = pytorch.callbacks.Timer
 AsyncCheckpointIO = pytorch.plugins.AsyncCheckpointIO
 CheckpointIO = pytorch.plugins.CheckpointIO
 TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
@@ -87,6 +90,7 @@ __all__ = [
     "CombinedLoader",
     "DDPStrategy",
     "DummyLogger",
+    "EarlyStopping",
     "LightningDataModule",
     "LightningModule",
     "MisconfigurationException",
@@ -95,9 +99,11 @@ __all__ = [
     "OnExceptionCheckpoint",
     "ParallelStrategy",
     "Precision",
+    "ProgressBar",
     "SIGTERMException",
     "SingleDeviceStrategy",
     "StrategyRegistry",
+    "Timer",
     "TorchCheckpointIO",
     "Trainer",
     "TrainerFn",

@@ -16,14 +16,14 @@ __version__ = "0.1.0"
 """The version of ``lightning_dopt``, where ``dopt --version`` finds it without torch."""
 
 LIST = Path(__file__).with_name("list.txt")
-"""The output of ``dopt list``; see :mod:`lightning_dopt.cli.listing`."""
+"""The output of ``dopt list --all``; see :mod:`lightning_dopt.cli.listing`."""
 
 HELP = """usage: dopt COMMAND ...
 
 train, with Lightning's command line
   dopt fit -c FILE.yaml [--trainer.strategy=diloco --trainer.strategy.sync_every=100]
   dopt fit -c RECIPE [--model.name NAME --data.path PATH]
-  dopt recipes [copy RECIPE]                   what comes with the package, such as llm/finetune and vision/finetune
+  dopt recipes [GROUP | --all | copy RECIPE]   what comes with the package, such as llm/finetune and vision/finetune
   dopt recipes run NAME                        a paper's method next to its baselines, as a table
   dopt validate | test | predict -c FILE.yaml
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
@@ -38,7 +38,7 @@ train at sites that share only a bucket or a folder
 look before you train
   dopt tune -c FILE.yaml                       which method to take: measures links and steps, trains nothing
   dopt tune -n N --parameters 7B --mbit 20     the same from numbers
-  dopt list                                    all methods with their papers, topologies, codecs and other components
+  dopt list [GROUP | --all]                    methods with their papers, topologies, codecs and other components
   dopt describe METHOD [--OPTION VALUE ...]    options, communication, bytes and memory of a method
   dopt simulate METHOD -n N --mbit 20 --ms 25  bytes and time, compared to an all-reduce in every step
   dopt topology NAME -n N [--plot FILE.svg]    degree, spectral gap, rounds to the exact mean
@@ -87,9 +87,9 @@ def answer(words: Sequence[str]) -> str | None:
     if command in ("-V", "--version", "version"):
         return f"lightning_dopt {__version__}"
     if command == "list":
-        if words[1:] and words[1] not in ("-h", "--help"):
-            raise BadInputError(f"takes no arguments, got {' '.join(words[1:])}")
-        return LIST.read_text(encoding="utf-8").rstrip()
+        from . import listing
+
+        return listing.answer(words[1:])
     if command == "recipes":
         from . import recipes
 

@@ -5,32 +5,57 @@ from __future__ import annotations
 import re
 import runpy
 import sys
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
+from textwrap import indent
 
 from . import BadInputError
 from .recipe_imports import FOLDER
 
-HELP = """usage: dopt recipes [copy NAME [--force] | run NAME [OPTION ...]]
+HELP = """usage: dopt recipes [GROUP | --all | copy NAME [--force] | run NAME [OPTION ...]]
 
-  dopt recipes                    the name of each recipe, and what it does
+  dopt recipes                    the recipes that most users need, and the groups of the others
+  dopt recipes GROUP              the name of each recipe of a group, and what it does; --all for every group
   dopt recipes copy NAME          write its YAML file and its sample data into the current folder
   dopt recipes copy NAME --force  also where that replaces other files
   dopt fit -c NAME [OPTION ...]   run it without a copy
   dopt recipes run NAME [OPTION ...]
                                   run a comparison, which prints a table; --help lists its options"""
 
-_EXTRAS = {
-    **dict.fromkeys(["transformers", "peft", "datasets", "safetensors", "timm", "torchvision", "PIL"], "finetune"),
-    **dict.fromkeys(["sklearn", "scipy"], "recipes"),
-    **dict.fromkeys(["mpe2", "mcp"], "agents"),
-    "matplotlib": "report",
-    "diffusers": "diffusion",
-    "torch_geometric": "graphs",
-    "diffsort": "sorting",
+_FINETUNE = "transformers peft datasets safetensors timm torchvision"
+_PACKAGES = {
+    **dict.fromkeys([*_FINETUNE.split(), "PIL"], _FINETUNE),
+    **dict.fromkeys(["sklearn", "scipy"], "scikit-learn"),
+    **{name: name for name in ("mpe2", "mcp", "matplotlib", "diffusers", "torch_geometric", "diffsort")},
 }
-"""The extra that installs each module that recipes import."""
+"""What to install for each module that recipes import."""
+_FIRST = {
+    "dopt fit -c llm/finetune": "fine-tune a language model on your texts or chats, whole or with LoRA",
+    "dopt fit -c vision/finetune": "fine-tune a pretrained timm model on your pictures",
+    "dopt fit -c llm/private": "fine-tune LoRA adapters with differential privacy",
+    "dopt fit -c llm/slow_link": "train a small GPT from random weights",
+    "dopt fit -c vision/mlp": "the smallest task, to try any --trainer.strategy",
+    "dopt recipes run demo": "compare slow_link with DDP on this machine",
+}
+_GROUPS = {
+    "llm": "language models under each family of methods",
+    "vision": "classifiers of pictures; gossip and federated learning on non-IID data",
+    "agents": "teams of language models and classifiers",
+    "audit": "what messages reveal of the training data",
+    "bilevel": "data cleaning and hyperparameters by bilevel optimization",
+    "corrections": "noisy links, proxies and second gradients",
+    "diffusion": "a diffusion model, and sampling on several ranks",
+    "graphs": "graph networks over several ranks",
+    "learning": "learning without plain backpropagation",
+    "measures": "sharpness, conflicts and other measures of training",
+    "messages": "agents that learn what to send, and to whom",
+    "networks": "binary, very deep and smooth networks",
+    "objectives": "unusual losses and classic optimizers",
+    "tuning": "hyperparameters and architectures by gradients",
+    "other": "min-max games, gradient coding, model merging and more",
+}
 _COMMAND = re.compile(r'"""``python -m [^`]+``[^:]*: (.+?)(?:""")?\n')
 """The first line of a recipe that is a program."""
 
@@ -70,31 +95,59 @@ def run(words: Sequence[str]) -> None:
 def refuse_missing_extra(error: Exception) -> None:
     """Raise :class:`BadInputError` if the cause of an error is a library that one of the extras installs."""
     missing = re.search(r"No module named '(\w+)'", str(error))
-    if missing is not None and missing[1] in _EXTRAS:
-        install = f"pip install 'lightning_dopt[{_EXTRAS[missing[1]]}]'"
-        raise BadInputError(f"this recipe needs {missing[1]}: {install}") from error
+    if missing is not None and missing[1] in _PACKAGES:
+        raise BadInputError(f"this recipe needs {missing[1]}: pip install {_PACKAGES[missing[1]]}") from error
 
 
 def answer(words: Sequence[str]) -> str:
     """Run ``dopt recipes``, but for ``run``."""
     if "-h" in words or "--help" in words:
         return HELP
-    if list(words) in ([], ["list"]):
-        configurations = {name: _summary(file) for name, file in files().items()}
-        return "\n\n".join(
-            [
-                "Configurations: `dopt fit -c NAME` trains one, `dopt recipes copy NAME` copies it to this folder.",
-                _listed(configurations),
-                "Comparisons: `dopt recipes run NAME` prints a table within minutes.",
-                _listed(comparisons()),
-            ]
-        )
+    asked = words[1:] if list(words[:1]) == ["list"] else words
+    if not asked:
+        return _overview()
+    if len(asked) == 1 and asked[0] not in ("copy", "run"):
+        return _listing(asked[0].rstrip("/"))
     names = [word for word in words[1:] if word != "--force"]
     if words[0] != "copy" or len(names) != 1:
-        raise BadInputError(f"takes no arguments or `copy NAME [--force]` or `run NAME`, got {' '.join(words)}")
+        raise BadInputError(f"takes a group, `--all`, `copy NAME [--force]` or `run NAME`, got {' '.join(words)}")
     if names[0] not in files():
         raise BadInputError(f"unknown recipe {names[0]!r}: {_hint(names[0], files())}")
     return _copy(files()[names[0]], force="--force" in words)
+
+
+def _group(name: str) -> str:
+    folder = name.partition("/")[0]
+    return folder if folder in _GROUPS else "other"
+
+
+def _overview() -> str:
+    counts = Counter(map(_group, {*files(), *comparisons()}))
+    return "\n\n".join(
+        [
+            "Begin with one of these. `dopt recipes copy llm/finetune` copies a recipe to edit it.",
+            indent(_listed(_FIRST), "  "),
+            "Groups, mostly of recipes for single papers: `dopt recipes GROUP` lists one, `--all` all.",
+            indent(_listed({group: f"{counts[group]:>2}  {about}" for group, about in _GROUPS.items()}), "  "),
+        ]
+    )
+
+
+def _listing(group: str) -> str:
+    """List the recipes of a group, or all, or the one with this name."""
+    kinds = {
+        "Configurations: `dopt fit -c NAME` trains one, `dopt recipes copy NAME` copies it to this folder.": {
+            name: _summary(file) for name, file in files().items()
+        },
+        "Comparisons: `dopt recipes run NAME` prints a table within minutes.": comparisons(),
+    }
+    parts = []
+    for head, summaries in kinds.items():
+        chosen = {name: text for name, text in summaries.items() if group in ("--all", name, _group(name))}
+        parts += [head, _listed(chosen)] if chosen else []
+    if not parts:
+        raise BadInputError(f"unknown group {group!r}: {_hint(group, [*_GROUPS, *files(), *comparisons()])}")
+    return "\n\n".join(parts)
 
 
 def with_files(words: Sequence[str]) -> list[str]:

@@ -63,7 +63,7 @@ def digits() -> Task:
     try:
         from sklearn.datasets import load_digits
     except ImportError:
-        raise ImportError("the audit on images needs scikit-learn: pip install 'lightning_dopt[recipes]'") from None
+        raise ImportError("the audit on images needs scikit-learn: pip install scikit-learn") from None
     data = load_digits()
     images = torch.from_numpy(data.images).float()[:, None] / 16
     return Task(images, torch.from_numpy(data.target).long(), _convolutions)

@@ -12,6 +12,7 @@ from lightning_dopt.callbacks.leakage_audit import LeakageAudit
 from lightning_dopt.callbacks.local_learning import LocalLearning
 from lightning_dopt.callbacks.low_rank import LowRank
 from lightning_dopt.callbacks.mergeability import Mergeability
+from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.restart_points import RestartPoints
 from lightning_dopt.callbacks.teleport import Teleport
 from lightning_dopt.privacy.diff2 import Diff2
@@ -31,6 +32,7 @@ __all__ = [
     "Lojasiewicz",
     "LowRank",
     "Mergeability",
+    "Progress",
     "RestartPoints",
     "Teleport",
 ]

@@ -1,4 +1,4 @@
-"""The text of ``dopt list``, from the real methods and components.
+"""The text of ``dopt list --all``, from the real methods and components.
 
 The command prints a copy, ``_command/list.txt``, since importing torch takes seconds. ``python -m tests.cli`` writes it.
 """
@@ -68,7 +68,7 @@ def components() -> dict[str, dict[str, type]]:
 
 
 def text() -> str:
-    """Return the output of ``dopt list``."""
+    """Return the output of ``dopt list --all``."""
     lines = [
         "methods: `dopt describe NAME` explains one, ReplicaStrategy(plan=NAME) trains with it,",
         "         and methods with a * are also strategies: Trainer(strategy=NAME)",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,10 +13,21 @@ from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-define
 
 from lightning_dopt._checks import similar
 from lightning_dopt._earlier.formats import FORMAT
+from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.cli import names
+from lightning_dopt.cli.hints import hide_hints_about, without_hints
+from lightning_dopt.cli.outcome import Outcome
 from lightning_dopt.cli.parsers import OneLine, one_line
+from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.files import FileError
-from lightning_dopt.lightning import PACKAGE, LightningModule, MisconfigurationException, StrategyRegistry
+from lightning_dopt.lightning import (
+    PACKAGE,
+    LightningModule,
+    MisconfigurationException,
+    ProgressBar,
+    StrategyRegistry,
+    Trainer,
+)
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.resume.rank_files import HasStore
 from lightning_dopt_command import BadInputError, recipe_imports, recipes
@@ -44,7 +55,10 @@ class LightningParser(OneLine, LightningArgumentParser):
 
 
 class DoptCLI(LightningCLI):
-    """Lightning's command line that reports bad input without a traceback."""
+    """Lightning's command line that reports bad input without a traceback, and says how far a fit is and how it has ended."""
+
+    _words: Sequence[str] = ()
+    """The arguments as they were typed; none if they were given as a mapping."""
 
     def init_parser(self, **kwargs: Any) -> LightningArgumentParser:
         """See ``LightningCLI``."""
@@ -58,7 +72,8 @@ class DoptCLI(LightningCLI):
         if isinstance(args, (dict, Namespace)):
             super().parse_arguments(parser, args)
         else:
-            words = recipes.with_files(sys.argv[1:] if args is None else args)
+            self._words = sys.argv[1:] if args is None else args
+            words = recipes.with_files(self._words)
             self.config = parser.parse_args(names.options(words, within=names.STRATEGY))
 
     def instantiate_classes(self) -> None:
@@ -82,6 +97,36 @@ class DoptCLI(LightningCLI):
         if missing and not isinstance(self.trainer.strategy, HasStore):  # which also looks on the other nodes
             raise missing
 
+    def instantiate_trainer(self, **kwargs: Any) -> Trainer:
+        """See ``LightningCLI``; a fit gets :class:`Progress`, unless the user has chosen a progress bar or none."""
+        if self.subcommand != "fit":
+            return super().instantiate_trainer(**kwargs)
+        own_bar = any(isinstance(callback, ProgressBar) for callback in self._given_callbacks())
+        trainer: Any = super().instantiate_trainer(**kwargs)
+        if not own_bar:
+            trainer.callbacks = [Progress() if isinstance(each, ProgressBar) else each for each in trainer.callbacks]
+        return trainer
+
+    def _given_callbacks(self) -> Iterator[object]:
+        config = self.config_init["fit"]
+        for given in (config.get("trainer.callbacks"), self.trainer_defaults.get("callbacks"), *vars(config).values()):
+            yield from given if isinstance(given, list) else [given]
+
+    def fit(self, **kwargs: Any) -> None:
+        """Train, log the time, and end with lines that say how the run has ended."""
+        trainer: Any = self.trainer
+        hide_hints_about(self.model)
+        log = RunLog()
+        command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None
+        outcome = Outcome(log, command, kwargs.get("ckpt_path"))
+        place = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)  # those stay last
+        trainer.callbacks[place:place] = [log, outcome]
+        try:
+            trainer.fit(**kwargs)
+        except BaseException as error:
+            outcome.interrupted(trainer, error)
+            raise
+
 
 def _check_strategy(strategy: object) -> None:
     if not isinstance(strategy, str) or strategy.lower() in {"auto", *StrategyRegistry.available_strategies()}:
@@ -96,12 +141,13 @@ def _check_strategy(strategy: object) -> None:
 def train(arguments: Sequence[str] | None) -> None:
     """Run ``dopt fit`` or another command of Lightning; ``None`` reads the command line, which processes of other ranks repeat."""
     try:
-        DoptCLI(
-            LightningModule,  # a data module is optional: a module may have its own loaders
-            subclass_mode_model=True,
-            save_config_kwargs={"overwrite": True},
-            args=list(arguments) if arguments is not None else None,
-        )
+        with without_hints():
+            DoptCLI(
+                LightningModule,  # a data module is optional: a module may have its own loaders
+                subclass_mode_model=True,
+                save_config_kwargs={"overwrite": True},
+                args=list(arguments) if arguments is not None else None,
+            )
     except (BadInputError, ImportError) as error:
         recipes.refuse_missing_extra(error)
         raise

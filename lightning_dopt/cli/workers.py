@@ -61,6 +61,6 @@ def workers_command(arguments: Sequence[str]) -> int:
             given.dead_after, given.max_restarts, given.spare, own_gpu=given.own_gpu,
         )  # fmt: skip
     except ImportError as error:
-        raise BadInputError(f"needs torchft, pip install 'lightning_dopt[elastic]' ({error})") from error
+        raise BadInputError(f"needs torchft, pip install torchft 'opentelemetry-sdk<1.46' ({error})") from error
     except (OSError, RuntimeError) as error:
         raise BadInputError(one_line(str(error))) from error

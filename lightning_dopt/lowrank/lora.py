@@ -186,5 +186,5 @@ def _peft() -> Any:
     try:
         import peft
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError("LoRA needs the library peft: pip install 'lightning_dopt[lowrank]'") from error
+        raise ModuleNotFoundError("LoRA needs the library peft: pip install peft") from error
     return peft

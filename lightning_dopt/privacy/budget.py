@@ -125,5 +125,5 @@ def _analysis() -> Any:
     try:
         from opacus.accountants.analysis import rdp
     except ImportError as error:
-        raise ImportError("DifferentialPrivacy: needs opacus: pip install 'lightning_dopt[privacy]'") from error
+        raise ImportError("DifferentialPrivacy: needs opacus: pip install opacus") from error
     return rdp

@@ -28,7 +28,7 @@ def page(runs: Sequence[Run], link: Link | None = None) -> str:
         from bokeh.embed import json_item
         from bokeh.resources import Resources
     except ImportError as error:
-        raise ImportError("needs bokeh: pip install 'lightning_dopt[report]'") from error
+        raise ImportError("needs bokeh: pip install bokeh") from error
     palette = charts.colors(len(runs))
     marks = [f'<i style="background:{color}"></i>' for color in palette]
     found = summary.columns(runs)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import os
 import secrets
 import sys
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from .client import Client, DamagedError, each
@@ -19,6 +21,8 @@ from .stores import check_url, open_store
 
 TIMEOUT = 20.0
 """Seconds for which a command repeats a failing request."""
+IDLE_SECONDS, IDLE_ROUNDS = 600.0, 10
+"""After both have passed without a round, the run has no pace to forecast from."""
 
 
 class NoRunError(ValueError):
@@ -31,7 +35,8 @@ class _Site:
     counted: int = 0
     late: int = 0
     missed: int = 0
-    samples: float = 0.0
+    samples: Counter[int] = field(default_factory=Counter)
+    """By the step within a period. Each fragment has its own, and its offers count all samples again."""
     last: Offer | None = None
     seen: float = 0.0
 
@@ -57,11 +62,10 @@ async def stop(client: Client) -> str:
 
 async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> str:
     """Describe a run, and its sites in the last ``rounds`` records."""
-    lines = [f"{client.store.url}: {run['plan_text']}"]
     content = await client.read_whole(MODEL)
     steps = steps_in(await client.names("rounds"))
     if content is None or not steps:
-        return "\n".join([*lines, "no site has begun to train"])
+        return f"{client.store.url}: no site has begun to train"
     model, found = json.loads(content), {}
 
     async def read(step: int) -> None:
@@ -74,18 +78,28 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     if not head.stopped and await client.names(STOP):
         state += ", asked to stop"
     end = f" of {model['end']}" if model["end"] is not None and head.reached <= model["end"] else ""
-    snapshot = f"snapshot after the round of step {snapshots[-1]}" if snapshots else "no snapshot"
+    # The last rounds lie behind the end of training, at the steps at which their fragments are due.
+    snapshot = f"snapshot of step {min(snapshots[-1], head.reached)}" if snapshots else "no snapshot"
+    lines = [f"{client.store.url}: {_model(model)}"]
     lines += [f"step {head.reached}{end}, {len(steps) - 1} rounds, {state}; {snapshot}", ""]
-    lines += _table(await _sites(client, records[1:]))
+    lines += _table(await _sites(client, records[1:], model["period"]), _fragments(model))
     if len(steps) > len(records):
         lines.append(f"counts are of the last {len(records) - 1} rounds")
-    problems = [
-        f"step {o.step}: {o.name} was left out: {o.problem}" for record in records for o in record.offers if o.problem
-    ]
-    return "\n".join([*lines, *problems[-10:], *_traffic(model, records)])
+    left_out = [offer for record in records for offer in record.offers if offer.problem]
+    lines += [f"step {min(o.step, head.reached)}: {o.name} was left out: {o.problem}" for o in left_out[-10:]]
+    return "\n".join([*lines, "", _traffic(model, records)]).rstrip()
 
 
-async def _sites(client: Client, records: Sequence[Record]) -> list[_Site]:
+def _fragments(model: Mapping[str, Any]) -> int:
+    return sum(not fragment["buffers"] for fragment in model["fragments"])
+
+
+def _model(model: Mapping[str, Any]) -> str:
+    numbers, message = (sum(piece[kind] for piece in model["pieces"]) for kind in (0, 1))
+    return f"{numbers:,} values; a site sends {_bytes(message)} every {model['period']} steps"
+
+
+async def _sites(client: Client, records: Sequence[Record], period: int) -> list[_Site]:
     sites: dict[int, _Site] = {}
 
     async def read(number: str) -> None:
@@ -105,7 +119,8 @@ async def _sites(client: Client, records: Sequence[Record]) -> list[_Site]:
             if offer.weight:
                 counted[offer.number].add(offer.step)
                 site.late += offer.step < record.step
-                site.samples += offer.samples
+                untrained = offer.samples == 1 and offer.steps == period > 1  # the weight of an offer without work
+                site.samples[offer.step % period] += 0 if untrained else round(offer.samples)
     for number, steps in counted.items():
         site, first = sites[number], min(steps, default=0)
         assert site.last is not None
@@ -115,35 +130,44 @@ async def _sites(client: Client, records: Sequence[Record]) -> list[_Site]:
     return [site for _, site in sorted(sites.items())]
 
 
-def _table(sites: Sequence[_Site]) -> list[str]:
+def _table(sites: Sequence[_Site], fragments: int) -> list[str]:
     rows = [("site", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
     for site in sites:
         last = site.last
-        counts = (site.name, str(site.counted), str(site.late), str(site.missed), f"{site.samples:,.0f}")
+        samples = max(site.samples.values(), default=0)
+        counts = (site.name, str(site.counted), str(site.late), str(site.missed), f"{samples:,}")
         if last is None:
             rows.append((*counts, "", "", "", "", "never counted"))
             continue
         loss = "" if last.loss is None else f"{last.loss:.4g}"
         speeds = f"{last.upload * 8e-6:,.1f}", f"{last.step_seconds:.3g}"
-        rows.append((*counts, f"{last.dropped:,.0f}", *speeds, loss, _ago(site.seen)))
+        rows.append((*counts, f"{last.dropped / fragments:,.0f}", *speeds, loss, _ago(site.seen)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in rows]
 
 
-def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> list[str]:
-    """Estimate the bytes of changes and means per day, at the pace of these records."""
-    seconds = records[-1].time - records[0].time
-    if seconds <= 0:
-        return []
-    fragments = sum(not fragment["buffers"] for fragment in model["fragments"])
-    message, mean = (sum(piece[kind] for piece in model["pieces"]) / fragments for kind in (1, 2))
+def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> str:
+    """Estimate the bytes of changes and means in these records; per day, if the run continues."""
+    message, mean = (sum(piece[kind] for piece in model["pieces"]) / _fragments(model) for kind in (1, 2))
     up = down = 0.0
     for record in records[1:]:
         offers, readers = len(record.counted), len(record.on_time)
         up += offers * message + record.means * mean
         down += offers * message + readers * mean if record.means else offers * max(readers - 1, 0) * message
-    day = 86400 / seconds / 1e9
-    return ["", f"at this pace all sites upload {up * day:,.2f} GB and download {down * day:,.2f} GB a day"]
+    head, seconds = records[-1], records[-1].time - records[0].time
+    if seconds <= 0:
+        return ""
+    is_idle = time.time() - head.time > max(IDLE_SECONDS, IDLE_ROUNDS * seconds / (len(records) - 1))
+    if head.last or head.stopped or is_idle:
+        return f"in these rounds all sites uploaded {_bytes(up)} and downloaded {_bytes(down)}, without snapshots"
+    day = 86400 / seconds
+    return f"at this pace all sites upload {_bytes(up * day)} and download {_bytes(down * day)} a day"
+
+
+def _bytes(count: float) -> str:
+    """Format bytes. This module is also loaded without its package, which has ``_units``."""
+    power = min(4, int(math.log10(max(count, 1))) // 3)
+    return f"{count / 1000**power:,.{1 if power else 0}f} {('B', 'kB', 'MB', 'GB', 'TB')[power]}"
 
 
 def _ago(then: float) -> str:
@@ -170,12 +194,15 @@ def command(name: str, words: Sequence[str]) -> str:
     parser.add_argument("url", help="a folder, or s3://, gs:// or az:// with a bucket and a path")
     if name == "status":
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
+        parser.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
     given = parser.parse_args(words)
     if name == "status" and given.rounds < 1:
         raise ValueError(f"--rounds={given.rounds}: must be at least 1")
 
     async def answer() -> str:
         client, run = await connect(given.url)
+        if name == "status" and given.plan:
+            return str(run["plan_text"])
         return await (status(client, run, given.rounds) if name == "status" else stop(client))
 
     return asyncio.run(answer())

@@ -45,7 +45,7 @@ def draw(topology: Topology, n: int, path: str | Path) -> Path:
     try:
         from matplotlib.figure import Figure
     except ImportError:
-        raise ImportError("draw() needs matplotlib: pip install lightning_dopt[report]") from None
+        raise ImportError("draw() needs matplotlib: pip install matplotlib") from None
 
     rounds = min(topology.period(n) or _MAX_ROUNDS, _MAX_ROUNDS)
     columns = min(rounds, _COLUMNS)

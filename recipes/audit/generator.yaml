@@ -1,6 +1,6 @@
 # An autoencoder for digits; its decoder is the prior of `dopt recipes run audit/generator`.
 # Command:   dopt fit -c recipes/audit/generator.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss

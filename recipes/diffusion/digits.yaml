@@ -1,6 +1,6 @@
 # A diffusion transformer on scikit-learn's digits; `python -m lightning_dopt.recipes.diffusion` samples from one on several ranks.
 # Command:   dopt fit -c recipes/diffusion/digits.yaml
-# Needs:     pip install 'lightning_dopt[diffusion]'
+# Needs:     pip install diffusers scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: about 1.5 min for both together (one run)
 # Expected:  val/loss about 0.29 after 1,000 steps

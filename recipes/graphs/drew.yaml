@@ -1,6 +1,6 @@
 # DRew hands a label across a ring of 20 nodes.
 # Command:   dopt fit -c recipes/graphs/drew.yaml
-# Needs:     pip install 'lightning_dopt[graphs]'
+# Needs:     pip install torch_geometric scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 1.0 after 100 steps

@@ -1,6 +1,6 @@
 # GNNPipe: 16 layers in two stages, on the graph of digits; `--model.init_args.split nodes` splits the graph instead.
 # Command:   dopt fit -c recipes/graphs/gnnpipe.yaml
-# Needs:     pip install 'lightning_dopt[graphs]'
+# Needs:     pip install torch_geometric scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 0.93 after 60 steps

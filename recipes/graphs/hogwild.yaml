@@ -1,6 +1,6 @@
 # An energy GNN hands a label along a chain of 8 nodes; `dopt recipes run graphs/hogwild` lets nodes update without waiting.
 # Command:   dopt fit -c recipes/graphs/hogwild.yaml
-# Needs:     pip install 'lightning_dopt[graphs]'
+# Needs:     pip install torch_geometric scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 1.0 after 60 steps

@@ -1,6 +1,6 @@
 # TIDE on the graph of digits; each rank has half of the 100 labels.
 # Command:   dopt fit -c recipes/graphs/tide.yaml
-# Needs:     pip install 'lightning_dopt[graphs]'
+# Needs:     pip install torch_geometric scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 0.89 after 60 steps

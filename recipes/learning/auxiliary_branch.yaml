@@ -1,6 +1,6 @@
 # A detector of digits on a canvas, trained with YOLOv9's auxiliary branch.
 # Command:   dopt fit -c recipes/learning/auxiliary_branch.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 0.87 after 200 steps

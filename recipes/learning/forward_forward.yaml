@@ -1,6 +1,6 @@
 # Forward-Forward on scikit-learn's digits; each layer adds the goodness of the earlier ones to its own.
 # Command:   dopt fit -c recipes/learning/forward_forward.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/accuracy about 0.95 after 500 steps

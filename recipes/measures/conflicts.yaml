@@ -1,6 +1,6 @@
 # One task on each rank, 30 % of each neuron's weights trained; counts the steps in which the gradients conflict.
 # Command:   dopt fit -c recipes/measures/conflicts.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.65, val/conflicts 0.46

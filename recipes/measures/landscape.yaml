@@ -1,6 +1,6 @@
 # Gradient descent on 8 digits, with the flow's sharpness and the Łojasiewicz exponent.
 # Command:   dopt fit -c recipes/measures/landscape.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.40, flow/sharpness 3.5, lojasiewicz/exponent 0.52

@@ -1,6 +1,6 @@
 # DiffCP: a diffusion transformer restores a sender's features from a few numbers.
 # Command:   dopt fit -c recipes/messages/diffcp_diffusion.yaml
-# Needs:     pip install 'lightning_dopt[diffusion]'
+# Needs:     pip install diffusers scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 0.5 min for both together, after the start (one run)
 # Expected:  val/diffusion about 0.21

@@ -226,7 +226,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'distance.png'))}")
     except ImportError:
-        print("No picture: pip install 'lightning_dopt[report]'")
+        print("No picture: pip install matplotlib")
     return outcomes
 
 

@@ -1,6 +1,6 @@
 # A network with binary weights and activations (ReSTE), trained with 8-bit gradients.
 # Command:   dopt fit -c recipes/networks/binary.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.20, val/accuracy 0.94

@@ -1,6 +1,6 @@
 # 100 normalized layers without skip connections, with orthogonal weights and shaped activations.
 # Command:   dopt fit -c recipes/networks/depth.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.60, val/accuracy 0.89, gradients/slope -0.006

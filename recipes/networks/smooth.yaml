@@ -1,6 +1,6 @@
 # Two stages, cut in front of a GELU; its inputs travel in 4 bits.
 # Command:   dopt fit -c recipes/networks/smooth.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.14, val/accuracy 0.96

@@ -1,6 +1,6 @@
 # A deep linear generator with the Bures-Wasserstein loss, which is at least 3.5.
 # Command:   dopt fit -c recipes/objectives/bures.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 3.52

@@ -1,6 +1,6 @@
 # One of nine classic optimizers inside DiLoCo.
 # Command:   dopt fit -c recipes/objectives/optimizers.yaml
-# Needs:     pip install 'lightning_dopt[recipes]'
+# Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.16

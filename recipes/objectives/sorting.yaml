@@ -1,6 +1,6 @@
 # The values of digits, learned from their order through a monotonic sorting network.
 # Command:   dopt fit -c recipes/objectives/sorting.yaml
-# Needs:     pip install 'lightning_dopt[sorting]'
+# Needs:     pip install diffsort scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
 # Processor: under 1 min for both together (one run)
 # Expected:  val/loss about 0.16, val/accuracy 0.86

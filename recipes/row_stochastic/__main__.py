@@ -110,7 +110,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
         for draw, name in ((draw_errors, "errors"), (draw_penalties, "penalties")):
             print(f"drawn in {os.path.relpath(draw(outcomes, given.out / f'{name}.{given.format}'))}")
     except ImportError:
-        print("No pictures: pip install 'lightning_dopt[report]'")
+        print("No pictures: pip install matplotlib")
     return outcomes
 
 

@@ -1,4 +1,4 @@
-"""``python -m tests.cli`` writes the text that ``dopt list`` prints."""
+"""``python -m tests.cli`` writes the text that ``dopt list --all`` prints."""
 
 from lightning_dopt.cli import listing
 from lightning_dopt_command import LIST

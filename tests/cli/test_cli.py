@@ -82,7 +82,7 @@ def dopt(capsys: pytest.CaptureFixture[str]):
 
 
 def test_list_holds_every_method_and_component(dopt) -> None:
-    text = dopt("list")
+    text = dopt("list --all")
     assert text.rstrip() == listing.text(), "run `python -m tests.cli`"
     for name in plans.__all__:
         assert re.search(rf"^  {name}\*? ", text, re.M)
@@ -201,7 +201,7 @@ def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
         ("topology ring -n 100000", "-n=100000: at most 4096, since"),
         ("topology hypercube -n 6", "Hypercube(n=6): the world size must be a power of two"),
         ("topology ring -n 4 --plot a.gif", "draw(path='a.gif'): the file name must end in .png or .svg"),
-        ("list x", "takes no arguments, got x"),
+        ("list x", "unknown group 'x': one of local, "),
         ("fit", "required"),
         ("fit -c none.yaml", "File does not exist"),
         (f"fit {TASK} --trainer.strategy=dilco", "unknown strategy 'dilco': did you mean 'diloco'?"),

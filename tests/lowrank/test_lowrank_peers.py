@@ -201,9 +201,7 @@ def test_learning_rates_rise_again_after_restarts():
 
 def test_without_peft(monkeypatch):
     monkeypatch.setitem(sys.modules, "peft", None)
-    with pytest.raises(
-        ModuleNotFoundError, match=r"^LoRA needs the library peft: pip install 'lightning_dopt\[lowrank\]'$"
-    ):
+    with pytest.raises(ModuleNotFoundError, match=r"^LoRA needs the library peft: pip install peft$"):
         convert(gpt(), "lora", "blocks", rank=4)
 
 

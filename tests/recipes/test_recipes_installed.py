@@ -81,7 +81,8 @@ def test_recipes_of_the_working_directory_go_first(tmp_path: Path, package: bool
 
 def test_the_list_names_every_file_and_needs_no_torch(tmp_path: Path) -> None:
     text = python(
-        "import sys, lightning_dopt_command as c; c.main(['recipes']); assert 'torch' not in sys.modules", tmp_path
+        "import sys, lightning_dopt_command as c; c.main(['recipes', '--all']); assert 'torch' not in sys.modules",
+        tmp_path,
     )
     for file in (ROOT / "recipes").rglob("*.yaml"):
         summary = file.read_text().splitlines()[0].removeprefix("# ")
@@ -96,7 +97,7 @@ def test_the_list_names_every_program() -> None:
     }
     others = {name for name in programs if name.startswith("projects") or name == "llm/modem"}  # make and sh start them
     assert set(recipes.comparisons()) == programs - others
-    assert all(f"\n{name}  " in recipes.answer([]) for name in programs - others)
+    assert all(f"\n{name}  " in recipes.answer(["--all"]) for name in programs - others)
 
 
 def test_a_comparison_gets_its_options(capsys: pytest.CaptureFixture[str]) -> None:
@@ -112,7 +113,7 @@ def test_a_comparison_names_its_missing_extra(
         raise ModuleNotFoundError("No module named 'diffusers'")
 
     monkeypatch.setattr("runpy.run_module", without_diffusers)
-    assert refusal(capsys, "recipes", "run", "diffusion").endswith("pip install 'lightning_dopt[diffusion]'")
+    assert refusal(capsys, "recipes", "run", "diffusion").endswith("pip install diffusers")
 
 
 def test_a_copy_overwrites_nothing_unless_forced(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -140,7 +141,7 @@ def test_a_copy_brings_the_sample_data(empty: Path, monkeypatch: pytest.MonkeyPa
     ("words", "said"),
     [
         ("recipes copy llm/dilco", "unknown recipe 'llm/dilco': did you mean 'llm/diloco'?"),
-        ("recipes copy", "takes no arguments or `copy NAME [--force]`"),
+        ("recipes copy", "takes a group, `--all`, `copy NAME [--force]`"),
         ("recipes run", "unknown comparison '': `dopt recipes` lists the recipes"),
         ("recipes run mmd_flw", "did you mean 'mmd_flow'?"),
         ("recipes run llm/diloco", "run it with `dopt fit -c llm/diloco`"),
@@ -167,7 +168,9 @@ def test_a_file_goes_before_a_recipe_of_its_name(empty: Path) -> None:
 def test_a_missing_extra_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
     Path("needs_peft.py").write_text("raise ModuleNotFoundError(\"No module named 'peft'\", name='peft')")
     said = refusal(capsys, "fit", "--model=needs_peft.Model")
-    assert said == "dopt fit: this recipe needs peft: pip install 'lightning_dopt[finetune]'"
+    assert (
+        said == "dopt fit: this recipe needs peft: pip install transformers peft datasets safetensors timm torchvision"
+    )
 
 
 def test_what_a_strategy_refuses_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -58,7 +58,7 @@ def test_present_names_warn_of_nothing(capsys):
         warnings.simplefilter("error", DeprecationWarning)
         end(plans.exact_diffusion(dopt.Ring(), 2))
         dopt.DiLoCoStrategy(3, 0.7, 0.9, True, None, None, 2)
-        main(["list"])
+        main(["list", "--all"])
         main(["describe", "exact_diffusion"])
     assert not re.search(r"\b(kappa|earlier|HubDesk|local\.\w+)\b", capsys.readouterr().out)
 

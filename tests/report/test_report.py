@@ -194,7 +194,7 @@ def test_without_bokeh(folder: Path, capsys: pytest.CaptureFixture[str], monkeyp
     monkeypatch.setitem(__import__("sys").modules, "bokeh.embed", None)
     with pytest.raises(SystemExit):
         cli.main(["report", "logs"])
-    assert capsys.readouterr().err == "dopt report: needs bokeh: pip install 'lightning_dopt[report]'\n"
+    assert capsys.readouterr().err == "dopt report: needs bokeh: pip install bokeh\n"
 
 
 def test_a_run_without_a_loss_is_left_out(folder: Path) -> None:

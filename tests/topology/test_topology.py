@@ -441,6 +441,6 @@ def test_pictures(tmp_path: Path) -> None:
 def test_a_missing_matplotlib_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
-    with pytest.raises(ImportError, match=r"^draw\(\) needs matplotlib: pip install lightning_dopt\[report\]$"):
+    with pytest.raises(ImportError, match=r"^draw\(\) needs matplotlib: pip install matplotlib$"):
         draw(Ring(), 3, tmp_path / "ring.png")
     assert not list(tmp_path.iterdir())

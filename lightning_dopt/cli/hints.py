@@ -1,0 +1,51 @@
+"""Leave out the messages of Lightning that advertise, or that a user of ``dopt fit`` can do nothing about."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from lightning_dopt.lightning import pytorch  # type: ignore[attr-defined]
+
+_INFOS = ("💡 Tip:", "Loading `train_dataloader` to estimate", "`Trainer.fit` stopped: `max_")
+"""The last lines of a run replace the third."""
+_WARNINGS = (
+    r"`isinstance\(treespec, LeafSpec\)` is deprecated",  # in Lightning's own code
+    r"\.fit\(ckpt_path=\"last\"\) is set, but there is no last checkpoint",  # `Outcome` says that without the hint
+    r"The number of training batches .* is smaller than the logging interval",  # steps are counted across epochs
+)
+_OF_RECIPES = (
+    r"The '\w+' does not have many workers",
+    r"Checkpoint directory .* exists and is not empty",
+)
+"""Advice against what the recipes do on purpose."""
+
+
+@contextmanager
+def without_hints() -> Iterator[None]:
+    """Within the block, Lightning's tips are not shown."""
+    logger = logging.getLogger(f"{pytorch.__name__}.utilities.rank_zero")
+    logger.addFilter(_is_news)
+    try:
+        with warnings.catch_warnings():
+            _ignore(_WARNINGS)
+            yield
+    finally:
+        logger.removeFilter(_is_news)
+
+
+def hide_hints_about(module: object) -> None:
+    """Also leave out the advice about loaders and folders, if the module is one of the recipes."""
+    if type(module).__module__.startswith(("lightning_dopt.recipes.", "recipes.")):
+        _ignore(_OF_RECIPES)
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    return not str(record.msg).startswith(_INFOS)
+
+
+def _ignore(messages: tuple[str, ...]) -> None:
+    for message in messages:
+        warnings.filterwarnings("ignore", message)

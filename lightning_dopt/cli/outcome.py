@@ -1,0 +1,177 @@
+"""The last lines of ``dopt fit``: how the run has ended, where its checkpoint is, and what to type next."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lightning_dopt._patch import patch
+from lightning_dopt._units import as_clock
+from lightning_dopt.callbacks import RestartPoints
+from lightning_dopt.callbacks.run_state import Traffic, last_step, seconds_allowed
+from lightning_dopt.cli.run_log import RunLog
+from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
+from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
+
+_SECRET = re.compile(r"secret|password|(access|account|api|sas)_key|[._]token\b|://[^/\s]*@", re.IGNORECASE)
+"""A command line with such a word is not repeated in a log."""
+
+
+@dataclass(frozen=True)
+class _Saved:
+    path: str
+    step: int | None = None
+    resumes: bool = True
+
+
+class Outcome(Callback):
+    """Prints the last lines of a fit, on the first rank of each machine.
+
+    Args:
+        log: Has the time and the last validation.
+        command: The words of the command line; ``None`` if they are not known.
+        ckpt_path: What the run was told to resume from.
+    """
+
+    def __init__(self, log: RunLog, command: Sequence[str] | None, ckpt_path: object) -> None:
+        self._log, self._command, self._wants_last = log, command, ckpt_path == "last"
+        self._saved: _Saved | None = None
+        self._first_step: int | None = None
+        """``None`` until training begins in this process."""
+        self._told = False
+
+    def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Note the checkpoints of all callbacks from now on; no hook is told their paths."""
+        self._first_step = trainer.global_step
+        self._traffic = Traffic(trainer)
+        if trainer.global_step and trainer.ckpt_path:
+            self._saved = _Saved(str(trainer.ckpt_path), trainer.global_step)
+        elif self._wants_last and not trainer.global_step and _url(trainer) is None:
+            rank_zero_info("No checkpoint to resume from: starting at step 0")
+        usual = trainer.save_checkpoint
+
+        def save_checkpoint(filepath: Any, weights_only: bool | None = None, *args: Any, **kwargs: Any) -> None:
+            usual(filepath, bool(weights_only), *args, **kwargs)
+            failed = getattr(trainer.strategy, "interrupted", False)  # then an earlier, complete one may have stayed
+            if not weights_only or self._saved is None or not self._saved.resumes:
+                self._saved = _Saved(str(filepath), None if failed else trainer.global_step, not weights_only)
+
+        self._undo = patch(trainer, save_checkpoint=save_checkpoint)
+
+    def teardown(self, trainer: Any, pl_module: LightningModule, stage: str) -> None:
+        """Print how a fit without an error has ended. With spawned ranks only they know."""
+        step = trainer.global_step
+        trained = self._first_step is not None and step > self._first_step
+        if self._saved is None and trainer.ckpt_path:
+            self._saved = _Saved(str(trainer.ckpt_path), step)
+        next_steps = {"export": self._export(trainer)}
+        if not trainer.should_stop or step == last_step(trainer):
+            finished = f"Finished at step {step:,}, after {as_clock(self._log.elapsed)}"
+            head = finished if trained else f"Nothing left to train at step {step:,}"
+        elif seconds_allowed(trainer) == 0:  # Lightning counts this time over resumed runs
+            head = f"Stopped by max_time {self._position(trainer)}"
+            next_steps["resume"] = self._resume(trainer, "--trainer.max_time", "null")
+        else:
+            head = f"Stopped {'by EarlyStopping' if _lost_patience(trainer) else 'early'} {self._position(trainer)}"
+        self._print(trainer, head, next_steps)
+
+    def interrupted(self, trainer: Any, error: BaseException) -> None:
+        """Print how a signal or an error has ended training, after the strategy has saved."""
+        by_keyboard = isinstance(error, KeyboardInterrupt) or isinstance(error.__context__, KeyboardInterrupt)
+        if self._first_step is None or self._told:
+            return
+        if isinstance(error, SIGTERMException) or by_keyboard:
+            how = f"Stopped by {'Ctrl-C' if by_keyboard else 'SIGTERM'}"
+        elif trainer.global_step > self._first_step:
+            how = f"Failed with {type(error).__name__}"
+        else:
+            self._undo()
+            return
+        self._print(trainer, f"{how} {self._position(trainer)}", {"resume": self._resume(trainer)})
+
+    def _position(self, trainer: Any) -> str:
+        end = last_step(trainer)
+        return f"at step {trainer.global_step:,}{f' of {end:,}' if end else ''}, after {as_clock(self._log.elapsed)}"
+
+    def _print(self, trainer: Any, head: str, next_steps: dict[str, str]) -> None:
+        self._told = True
+        if self._first_step is not None:
+            self._undo()
+        if trainer.local_rank:
+            return
+        sent = self._traffic.text(trainer) if self._first_step is not None else ""
+        rows = self._validation(trainer) | {"sent": sent and f"{sent} by rank {trainer.global_rank}"}
+        rows |= {"checkpoint": self._checkpoint(trainer), **next_steps}
+        width = max(map(len, rows)) + 2
+        lines = [head, *(f"  {name:<{width}}{text}" for name, text in rows.items() if text)]
+        with contextlib.suppress(OSError):  # a closed terminal must not change the exit status
+            print("\n".join(lines) + "\n", end="", flush=True)
+
+    def _validation(self, trainer: Any) -> dict[str, str]:
+        last = self._log.validation
+        if last is None or last["value"] is None:
+            return {"validation": "no loss was logged"}
+        return {last["name"]: f"{last['value']:.4g}{_unless_now(trainer, last['step'])}"}
+
+    def _newest(self, trainer: Any) -> _Saved | None:
+        points = [each.path for each in trainer.callbacks if isinstance(each, RestartPoints)]
+        if points and (self._saved is None or self._saved.step != trainer.global_step):
+            written = "://" in points[0] or os.path.exists(points[0])
+            return _Saved(points[0]) if written else self._saved
+        return self._saved
+
+    def _checkpoint(self, trainer: Any) -> str:
+        saved = self._newest(trainer)
+        if saved is None:
+            return "none was written"
+        where = " on the machine of rank 0" if trainer.global_rank else ""
+        return (
+            f"{_short(saved.path)}{where}{_unless_now(trainer, saved.step)}{'' if saved.resumes else ', weights only'}"
+        )
+
+    def _export(self, trainer: Any) -> str:
+        saved = self._newest(trainer)
+        source = _url(trainer) or (saved and _short(saved.path))
+        return shlex.join(["dopt", "export", source, "my_model"]) if source and not trainer.fast_dev_run else ""
+
+    def _resume(self, trainer: Any, *more: str) -> str:
+        saved, options = self._newest(trainer), list(more)
+        if saved is not None and saved.resumes:
+            is_last = self._wants_last and Path(saved.path).name.startswith("last")
+            options += [] if is_last else ["--ckpt_path", _short(saved.path)]
+        elif _url(trainer) is None:  # a site needs no checkpoint to join again
+            return ""
+        if self._command is None or "TORCHELASTIC_RUN_ID" in os.environ or _SECRET.search(" ".join(self._command)):
+            return f"the same command, with {shlex.join(options)}" if options else "the same command"
+        words = _without_ckpt_path(self._command) if "--ckpt_path" in options else self._command
+        where = "   # on every machine, started as before" if trainer.num_nodes > 1 else ""
+        return shlex.join([*words, *options]) + where
+
+
+def _lost_patience(trainer: Any) -> bool:
+    return any(isinstance(each, EarlyStopping) and each.wait_count >= each.patience for each in trainer.callbacks)
+
+
+def _url(trainer: Any) -> str | None:
+    strategy = trainer.strategy
+    return str(strategy.url) if isinstance(strategy, SiteStrategy | ShardedSiteStrategy) else None
+
+
+def _unless_now(trainer: Any, step: int | None) -> str:
+    return "" if step in (None, trainer.global_step) else f" (of step {step:,})"
+
+
+def _short(path: str) -> str:
+    """Return a path relative to the working directory, if it is within it."""
+    return path.removeprefix(os.getcwd() + os.sep)
+
+
+def _without_ckpt_path(words: Sequence[str]) -> list[str]:
+    pairs = zip(["", *words], words, strict=False)
+    return [word for before, word in pairs if before != "--ckpt_path" and word.partition("=")[0] != "--ckpt_path"]

@@ -1,0 +1,77 @@
+"""The time and the last validation of a run of ``dopt fit``, for ``dopt report`` and the last lines."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from lightning_dopt.callbacks._private import logged_step
+from lightning_dopt.callbacks.comm_report import CommReport, log_facts
+from lightning_dopt.callbacks.run_state import loss_name, scalar
+from lightning_dopt.lightning import Callback, LightningModule
+from lightning_dopt.report.logs import TIME
+from lightning_dopt.strategies._private import writes_logs
+
+_KEY = "lightning_dopt.run_log"
+"""Entry of a checkpoint. With a ``state_dict`` a Trainer without this callback would warn when it resumes."""
+
+
+class RunLog(Callback):
+    """Logs ``time/elapsed_s`` wherever Lightning logs, and keeps the last validation loss; both continue after a resume.
+
+    It writes to the loggers directly. So ranks exchange nothing, and monitors and ``callback_metrics`` stay as they are.
+    """
+
+    def __init__(self) -> None:
+        self.validation: dict[str, Any] | None = None
+        """Name, value and step of the last validation loss."""
+        self._before = 0.0
+        self._started: float | None = None
+        self._logs = False
+        self._logged = -1
+
+    @property
+    def elapsed(self) -> float:
+        """Seconds of training."""
+        return self._before + (0.0 if self._started is None else time.monotonic() - self._started)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Save the time and the last validation."""
+        checkpoint[_KEY] = {"elapsed_s": self.elapsed, "validation": self.validation}
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        if saved := checkpoint.get(_KEY):
+            self._before, self._started = saved["elapsed_s"], None
+            self.validation = saved["validation"]
+
+    def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Start the clock. ``CommReport`` logs the same and more."""
+        self._started = time.monotonic()
+        self._logs = trainer.is_global_zero and not any(isinstance(each, CommReport) for each in trainer.callbacks)
+        if self._logs:
+            log_facts(trainer)
+
+    def on_train_batch_end(self, trainer: Any, pl_module: LightningModule, *_: Any) -> None:
+        """Log the time with the training metrics."""
+        if self._logs and writes_logs(trainer):
+            self._log(trainer, logged_step(trainer))
+
+    def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Keep the loss, and log the time with it."""
+        if trainer.sanity_checking:
+            return
+        metrics = trainer.callback_metrics
+        if name := loss_name(metrics, validation=True):
+            self.validation = {"name": name, "value": scalar(metrics[name]), "step": trainer.global_step}
+        self._log(trainer, logged_step(trainer))
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Log the time with the metrics of the epoch."""
+        if logged_step(trainer) - 1 > self._logged:
+            self._log(trainer, logged_step(trainer) - 1)
+
+    def _log(self, trainer: Any, step: int) -> None:
+        self._logged = step
+        for logger in trainer.loggers if self._logs else ():
+            logger.log_metrics({TIME: self.elapsed}, step=step)

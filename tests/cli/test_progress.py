@@ -1,0 +1,241 @@
+"""``dopt fit`` says how far it is, in a file and in a terminal, and how it has ended."""
+
+import csv
+import fcntl
+import os
+import pty
+import re
+import shlex
+import signal
+import struct
+import sys
+import termios
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+from lightning_dopt import cli
+from lightning_dopt.callbacks import Progress, progress
+from lightning_dopt.report import runs
+from tests.support.forked import Forked, run
+from tests.support.trainer_tools import trainer
+
+DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
+FIT = f"fit --model {__name__}.Task --trainer.accelerator cpu --trainer.logger CSVLogger --trainer.logger.save_dir logs"
+FIT += " --trainer.limit_train_batches 4 --trainer.limit_val_batches 1 --trainer.log_every_n_steps 2"
+LAST = "--trainer.callbacks ModelCheckpoint --trainer.callbacks.dirpath saved --trainer.callbacks.save_last true"
+
+
+class Task(BoringModel):
+    """Does what ``DO`` says in the step from 5 to 6, so that the command line stays the same."""
+
+    def training_step(self, batch, batch_idx):
+        loss = self.step(batch)
+        self.log("train/loss", loss, prog_bar=True)
+        do = os.environ.get("DO") if self.global_step == 5 and self.global_rank == 0 else None
+        if do == "fail":
+            raise RuntimeError("on purpose")
+        if do == "stop":
+            self.trainer.should_stop = True
+        elif do == "print":
+            print("from the module")
+        elif do:
+            signal.raise_signal(getattr(signal, do))
+        return loss
+
+    def validation_step(self, batch, batch_idx):
+        self.log("val/loss", self.step(batch), sync_dist=True)
+
+
+@pytest.fixture(autouse=True)
+def _clean(monkeypatch, tmp_path):
+    monkeypatch.setattr("sys.argv", ["dopt"])
+    monkeypatch.setattr("sys.path", list(sys.path))
+    monkeypatch.chdir(tmp_path)
+
+
+def last_lines(text):
+    """Return the first of them, and the others by their first word."""
+    head, *rows = re.search(r"^(Finished|Stopped|Failed|Nothing).*(\n  .*)+", text, re.MULTILINE)[0].splitlines()
+    return head, dict(row.split(maxsplit=1) for row in rows)
+
+
+def logged(name, version=0):
+    with open(f"logs/lightning_logs/version_{version}/metrics.csv") as file:
+        return [float(row[name]) for row in csv.DictReader(file) if row[name]]
+
+
+@pytest.mark.trainer
+def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
+    options = "--trainer.devices 2 --trainer.strategy local_sgd --trainer.strategy.sync_every 2 --trainer.max_epochs 2"
+    text = run([*DOPT, *shlex.split(f"{FIT} {LAST} {options} --ckpt_path last")], tmp_path)
+    line = r"^step {}/8 \| train/loss [\d.e-]+ \| [\d.,]+ samples/s \| \d+:\d\d left \| [\d.]+ k?B sent \| \d+% waiting"
+    assert len(re.findall(line.format(1), text, re.MULTILINE)) == 1  # of one rank
+    assert re.search(line.format(8) + r" \| val/loss", text, re.MULTILINE)
+    assert not re.search("Tip|HINT|deprecated|weights_only|[\r\x1b]", text)
+    head, rows = last_lines(text)
+    assert head.startswith("Finished at step 8, after ")
+    assert float(rows["val/loss"]) == pytest.approx(logged("val/loss")[-1], rel=1e-3)
+    assert float(rows["sent"].removesuffix(" kB by rank 0")) == pytest.approx(
+        logged("comm/total_bytes")[-1] / 1e3, 0.01
+    )
+    assert rows["checkpoint"] == "saved/last.ckpt"
+    cli.main(shlex.split(text.splitlines()[-1])[2:])
+    assert Path("my_model/model.safetensors").exists()
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize(
+    ("do", "status", "how", "saved"),
+    [
+        ("SIGTERM", 0, "Stopped by SIGTERM at step 6 of 12", "saved/last.ckpt"),
+        ("SIGINT", 1, "Stopped by Ctrl-C at step 5 of 12", "saved/last.ckpt (of step 4)"),
+        ("fail", 1, "Failed with RuntimeError at step 5 of 12", "saved/last.ckpt (of step 4)"),
+    ],
+)
+def test_a_stopped_run_prints_the_command_that_finishes_it(do, status, how, saved, tmp_path):
+    words = shlex.split(f"{FIT} {LAST} --trainer.strategy local_sgd --trainer.devices 1 --trainer.max_epochs 3")
+    with open("first", "w") as out:
+        assert Forked([*DOPT, *words], os.environ | {"DO": do}, tmp_path, out, out).wait(60) == status
+    head, rows = last_lines(Path("first").read_text())
+    assert head.startswith(how)
+    assert rows["checkpoint"] == saved
+    assert rows["val/loss"].endswith("(of step 4)")
+    assert "export" not in rows
+    head, _ = last_lines(run([*DOPT, *shlex.split(rows["resume"])[1:]], tmp_path))
+    assert head.startswith("Finished at step 12")
+    if do == "SIGTERM":
+        (whole,) = runs([Path("logs")])
+        assert logged("time/elapsed_s", 1)[0] > logged("time/elapsed_s")[-1]
+        assert len(whole.val.against(whole.seconds)) == 3
+        assert not [note for note in whole.notes if "not logged" in note]
+
+
+@pytest.mark.parametrize(
+    ("do", "options", "how"),
+    [
+        ("stop", "", "Stopped early at step 6 of 12"),
+        ("", "--trainer.max_time 00:00:00:00", "Stopped by max_time at step 0 of 12"),
+        ("", "--trainer.enable_progress_bar false --trainer.max_steps 3", "Finished at step 3"),
+    ],
+)
+def test_an_early_end_is_not_called_finished(do, options, how, monkeypatch, capsys):
+    monkeypatch.setenv("DO", do)
+    cli.main(shlex.split(f"{FIT} --trainer.max_epochs 3 {options}"))
+    text = capsys.readouterr().out
+    assert last_lines(text)[0].startswith(how)
+    assert ("train/loss" in text) == (do == "stop")
+
+
+def test_a_finished_run_says_so_again_and_an_own_bar_stays(capsys):
+    words = shlex.split(f"{FIT} {LAST} --trainer.max_epochs 1 --ckpt_path last --trainer.callbacks+=TQDMProgressBar")
+    cli.main(words)
+    first = capsys.readouterr().out
+    assert "Epoch 0" in first
+    assert "step 1/4" not in first
+    cli.main(words[:-1])
+    head, rows = last_lines(capsys.readouterr().out)
+    assert (head, rows) == ("Nothing left to train at step 4", last_lines(first)[1])
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize("columns", [80, 40])
+def test_a_terminal_has_one_line_below_other_output(columns, tmp_path):
+    screen, terminal = pty.openpty()
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 24, columns, 0, 0))
+    words = shlex.split(f"{FIT} --trainer.strategy local_sgd --trainer.devices 1 --trainer.max_epochs 3")
+    program = Forked([*DOPT, *words], os.environ | {"DO": "print", "TERM": "xterm"}, tmp_path, terminal, terminal)
+    os.close(terminal)
+    written = b""
+    with pytest.raises(OSError, match="Input/output"):  # noqa: PT012
+        while chunk := os.read(screen, 4096):
+            written += chunk
+    os.close(screen)
+    assert program.wait(60) == 0
+    text = written.decode()
+    assert max(len(bar) for bar in re.findall(r"\x1b\[K([^\r]*)", text)) < columns
+    seen = [line.rpartition("\x1b[K")[2] for line in text.split("\r\n")]
+    (bar,) = [line for line in seen if "/12" in line]
+    assert seen.index("from the module") < seen.index(bar)
+    assert re.search(r"12/12  loss \S+  \S+ samples/s" + r"  0:00 left  \S+ k?B  \d+% wait" * (columns == 80), bar)
+
+
+def test_lines_continue_while_a_step_hangs(monkeypatch):
+    said = threading.Event()
+
+    class Log:
+        isatty = flush = staticmethod(bool)
+
+        def write(self, text):
+            if re.fullmatch(r"step 1/2 \| loss .* \| in this step for 0:0\d\n", text):
+                said.set()
+
+    class Hangs(BoringModel):
+        def training_step(self, batch, batch_idx):
+            assert batch_idx == 0 or said.wait(60)
+            return self.step(batch)
+
+    monkeypatch.setattr("sys.stdout", Log())
+    options = {"max_steps": 2, "enable_progress_bar": True, "callbacks": [Progress(every=0.02)]}
+    trainer("auto", 1, **options).fit(Hangs())
+    assert "progress" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_the_numbers_of_a_line():
+    first, now = progress._Mark(100.0, 10, 1000, 1.0), progress._Mark(140.0, 30, 81_000, 11.0)
+    shown = progress._Shown(first, now, 130, None, "tokens", "13.2 MB", "train/loss", 2.31449)
+    expected = "step 30/130, train/loss 2.314, 2,000 tokens/s, 3:20 left, 13.2 MB sent, 25% waiting"
+    assert ", ".join(shown.words(short=False)) == expected
+
+
+@pytest.mark.parametrize(
+    ("batch", "counted"),
+    [
+        ((torch.zeros(2, 5).long(), torch.zeros(2, 5).long()), (10, "tokens")),
+        ({"labels": torch.zeros(2), "input_ids": torch.zeros(2, 5).long()}, (10, "tokens")),
+        ([torch.zeros(3, 1, 8, 8), torch.zeros(3).long()], (3, "pictures")),
+        (torch.zeros(4, 5), (4, "samples")),
+        (["text", torch.tensor(1.0)], (0, "")),
+    ],
+)
+def test_what_a_batch_counts_as(batch, counted):
+    assert progress._counted(batch) == counted
+
+
+def test_the_last_step_with_two_optimizers(capsys):
+    class Two(BoringModel):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization = False
+
+        def training_step(self, batch, batch_idx):
+            for optimizer in self.optimizers():
+                optimizer.step()
+
+        def configure_optimizers(self):
+            return [torch.optim.SGD([p], lr=0.1) for p in self.parameters()]
+
+    options = {"max_epochs": 2, "limit_train_batches": 3, "enable_progress_bar": True, "callbacks": [Progress()]}
+    trainer("auto", 1, **options).fit(Two())
+    assert re.findall(r"^step (\S+)", capsys.readouterr().out, re.MULTILINE) == ["2/12", "12/12"]
+
+
+@pytest.mark.parametrize(
+    "plan", ["slow_link --trainer.strategy.plan.sync_every 8", "diloco --trainer.strategy.plan.sync_every 4"]
+)
+def test_the_status_of_an_ended_run(plan, tmp_path, capsys):
+    store = f"--trainer.strategy {tmp_path}/store --trainer.strategy.name office --trainer.strategy.plan {plan}"
+    cli.main(shlex.split(f"{FIT} --trainer.devices 1 --trainer.max_steps 10 {store}"))
+    assert last_lines(capsys.readouterr().out)[1]["export"] == f"dopt export {tmp_path}/store my_model"
+    cli.main(["status", "store"])
+    text = capsys.readouterr().out
+    first, second, _, head, row, *_ = text.splitlines()
+    assert re.search(r"store: 66 values; a site sends \d+ B every \d steps$", first)
+    assert re.fullmatch(r"step 10 of 10, \d+ rounds, ended; snapshot of step 10", second)
+    assert row.split()[head.split().index("samples")] == "10"
+    assert "a day" not in text
+    cli.main(["status", "store", "--plan"])
+    assert capsys.readouterr().out.startswith("Plan(")
