@@ -323,7 +323,7 @@ class FlatBuffers:
 
     BatchNorm variances are combined by the law of total variance. If a module has ``running_var`` and ``running_mean``,
     the message contains ``var + mean^2``, and the result is converted back to a variance,
-    ``E[var] + E[mean^2] - E[mean]^2``.
+    ``E[var] + E[mean^2] - E[mean]^2``. It is in float64 then: float32 would lose the variance of a feature with a large mean.
 
     Args:
         buffers: Names and buffers, or a function that returns them, because modules may replace buffers in each forward pass.
@@ -340,10 +340,12 @@ class FlatBuffers:
             offset += part.numel()
             dtype = torch.promote_types(dtype, part.dtype)
         device = next(iter(chosen.values())).device if chosen else torch.device("cpu")
-        self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
         self._variances = [
             (v, m) for v in chosen if v.endswith("running_var") and (m := v[: -len("var")] + "mean") in chosen
         ]
+        if self._variances and device.type != "mps":  # which has no float64
+            dtype = torch.float64
+        self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
 
     @property
     def buffers(self) -> dict[str, Tensor]:
