@@ -23,7 +23,7 @@ def export(words: Sequence[str]) -> str:
             given.checkpoint, given.folder, overwrite=given.overwrite, trust=given.trust, start=start
         )
     except ModuleNotFoundError as error:
-        raise ImportError(f"needs {error.name}: pip install 'lightning_dopt[finetune]'") from error
+        raise ImportError(f"needs {error.name}: pip install transformers peft safetensors timm") from error
 
 
 def _module(config: str) -> nn.Module:

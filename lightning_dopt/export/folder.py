@@ -15,6 +15,8 @@ from lightning_dopt.export import formats
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.sites.model import may_be_run, read_model
 from lightning_dopt.sites.status import NoRunError
+from lightning_dopt.strategies.resume import addresses, shard_folders
+from lightning_dopt.strategies.resume.rank_files import UNFINISHED
 
 _RUN_STEP = "lightning_dopt.run_step"
 
@@ -72,6 +74,8 @@ def export_checkpoint(
     for name in old - new:
         (target / name).unlink()
     step = f" of step {saved['global_step']}" if "global_step" in saved else ""
+    if UNFINISHED in saved:
+        step += f" (its run had not finished: saved at {saved[UNFINISHED]})"
     if saved.get(_RUN_STEP, 0) > saved.get("global_step", 0):
         step += f", the newest snapshot of a run at step {saved[_RUN_STEP]} (`dopt stop` or its end writes a new one)"
     return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
@@ -80,6 +84,8 @@ def export_checkpoint(
 def _read(path: str, trust: bool, start: Callable[[], nn.Module] | None) -> dict[str, Any]:
     """Read a checkpoint, or the model of a run of sites in the same form."""
     if not may_be_run(path):
+        if "://" in path and not path.startswith(("http://", "https://")):  # a save may have failed halfway
+            path = addresses.surviving(shard_folders.surviving(path))
         return mean_checkpoint(path, trust, start)
     try:
         model = read_model(path)

@@ -10,7 +10,7 @@ import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from typing import Any, TypeVar
 
 from lightning_dopt._identity import difference, identity
@@ -167,7 +167,8 @@ def _excerpts(*texts: str) -> list[str]:
     """Shorten long texts to the place where they begin to differ."""
     if max(map(len, texts)) <= 80:
         return list(texts)
-    first = max(len(os.path.commonprefix(texts)) - 30, 0)
+    common = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(*texts, strict=False)))
+    first = max(common - 30, 0)
     return ["..." * (first > 0) + text[first : first + 80] + "..." * (len(text) > first + 80) for text in texts]
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 SCHEMES = ("s3", "gs", "az")
-EXTRA = "pip install 'lightning_dopt[sites]'"
+EXTRA = "pip install obstore boto3 safetensors cryptography"
 
 
 class RefusedError(OSError):

@@ -8,21 +8,43 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint
-from lightning_dopt.strategies.resume import replica_files, whole_files
+from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
+from lightning_dopt.strategies.resume import addresses, replica_files, whole_files
 from lightning_dopt.strategies.resume.disks import Disks
+from lightning_dopt.strategies.resume.shard_folders import META
 
 
 def last_at_address(trainer: Any) -> str | None:
     """The newest last checkpoint, if a callback saves to an fsspec address; Lightning would look on the local disk."""
     savers = _savers(trainer)
-    if all(whole_files.is_local(saver.dirpath) for saver in savers):
+    if all(whole_files.is_local(folder) for _, folder in savers):
         return None
     found = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
-    for saver in savers:
-        names = whole_files.names(saver.dirpath)
-        found += [os.path.join(saver.dirpath, name) for name in names if re.fullmatch(_last(saver), name)]
-    return max(filter(whole_files.exists, found), key=_modified, default=None)
+    for saver, folder in savers:
+        names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}  # listings may lag
+        found += [os.path.join(folder, name) for name in names if re.fullmatch(_last(saver), name)]
+    return max(filter(_is_checkpoint, found), key=_modified, default=None)
+
+
+def _nearest(trainer: Any) -> str | None:
+    """The newest checkpoint of any name in the callbacks' folders, or else in those of the logger's earlier versions."""
+    savers = [(saver, folder) for saver, folder in _savers(trainer) if not saver.save_weights_only]
+    earlier = [  # a logger counts its version up at each start
+        (saver, f"{match[1]}{number}{match[3]}")
+        for saver, folder in savers
+        if (match := re.fullmatch(r"(.*version_)(\d+)(.checkpoints)", folder))
+        for number in reversed(range(int(match[2])))
+    ]
+    for folders in (savers, *([pair] for pair in earlier)):
+        found = [
+            os.path.join(folder, name)
+            for saver, folder in folders
+            for name in {name.removesuffix(".before") for name in whole_files.names(folder)}
+            if name.endswith(saver.FILE_EXTENSION)
+        ]
+        if newest := max(filter(_is_checkpoint, found), key=_modified, default=None):
+            return newest
+    return None
 
 
 def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
@@ -52,21 +74,47 @@ def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
                     f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
                     f"{main}.replicas away there to start from the beginning"
                 )
-    return None
+    if not wants_last or trainer.state.fn != TrainerFn.FITTING:
+        return None
+    first = disks.ranks.global_rank == min(reports)
+    nearest = disks.gather(disks.agreed("cannot list checkpoints", lambda: _nearest(trainer) if first else None))
+    if found := nearest[min(nearest)]:
+        rank_zero_warn(
+            f"ckpt_path='last' resumes from {found}, the newest checkpoint; leave ckpt_path out for a new run"
+        )
+    return found
 
 
 def _parts_of_last(trainer: Any) -> dict[str, bool]:
     """The checkpoints that ``"last"`` may mean and that have a folder for the ranks' files here; true if it is not empty."""
     mains = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
-    for saver in _savers(trainer):
+    for saver, folder in _savers(trainer):
         pattern = ".*" if saver.save_last == "link" else _last(saver)
-        matches = (re.fullmatch(rf"({pattern})\.replicas", name) for name in whole_files.names(saver.dirpath))
-        mains += [os.path.join(saver.dirpath, match[1]) for match in matches if match]
+        matches = (re.fullmatch(rf"({pattern})\.replicas", name) for name in whole_files.names(folder))
+        mains += [os.path.join(folder, match[1]) for match in matches if match]
     return {main: bool(replica_files.saves(main)) for main in mains if whole_files.exists(f"{main}.replicas")}
 
 
-def _savers(trainer: Any) -> list[Any]:
-    return [saver for saver in trainer.callbacks if isinstance(saver, ModelCheckpoint) and saver.dirpath]
+def _savers(trainer: Any) -> list[tuple[Any, str]]:
+    """The callbacks that save checkpoints, each with its folder; Lightning chooses a default only later, in ``setup``."""
+    savers = [saver for saver in trainer.callbacks if isinstance(saver, ModelCheckpoint)]
+    return [(saver, str(saver.dirpath or _default_folder(trainer))) for saver in savers]
+
+
+def _default_folder(trainer: Any) -> str:
+    if not trainer.loggers:
+        return os.path.join(trainer.default_root_dir, "checkpoints")
+    logger = trainer.loggers[0]
+    version = logger.version if isinstance(logger.version, str) else f"version_{logger.version}"
+    return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version, "checkpoints")
+
+
+def _is_checkpoint(path: str) -> bool:
+    """Whether a path is a file, or the folder of a sharded checkpoint whose first save was completed."""
+    found = addresses.info(path := whole_files.latest(path))
+    if found is None or found["type"] != "directory":
+        return found is not None
+    return whole_files.exists(f"{path}/{META}") or whole_files.exists(f"{path}.part/{META}")
 
 
 def _last(saver: Any) -> str:
@@ -74,6 +122,6 @@ def _last(saver: Any) -> str:
 
 
 def _modified(path: str) -> float:
-    fs, inner = url_to_fs(path)
+    fs, inner = url_to_fs(whole_files.latest(path))
     newest = f"{inner}/meta.pt" if fs.isdir(inner) else inner  # a bucket knows no time of a folder
     return fs.modified(newest).timestamp() if fs.exists(newest) else 0.0

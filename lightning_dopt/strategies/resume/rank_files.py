@@ -17,6 +17,9 @@ from lightning_dopt.strategies.resume.resume import ExactResume
 T = TypeVar("T")
 State = dict[str, Any]
 
+UNFINISHED = "lightning_dopt.unfinished"
+"""Entry of a checkpoint that was saved before the end of its fit, such as ``"step 40 of 100"``."""
+
 
 class RankCheckpoints(Protocol):
     """Decides what is in the files."""
@@ -80,9 +83,20 @@ class RankFiles(HasStore):
 
     def save_checkpoint(self, checkpoint: State, filepath: Any, storage_options: Any = None) -> None:
         """Write a file for each rank, then the main file with one model, then remove the files of the save before."""
-        write = super().save_checkpoint
-        if not self.store.protects(filepath):
-            self._checkpoints.save(checkpoint, filepath, lambda c, p: write(c, p, storage_options), storage_options)
+        save = super().save_checkpoint
+
+        def write(state: State, path: Any) -> None:
+            if self.global_rank == 0:
+                self.store.witness.watch(self.checkpoint_io, path, lambda: save(state, path, storage_options))
+            else:
+                save(state, path, storage_options)
+
+        if self.store.protects(filepath):
+            return
+        assert self.lightning_module is not None
+        if _private.is_training(self.lightning_module) and (place := _before_end(self.lightning_module.trainer)):
+            checkpoint[UNFINISHED] = place
+        self._checkpoints.save(checkpoint, filepath, write, storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> State:  # type: ignore[override]
         """Read this rank's state to resume training, the main file otherwise.
@@ -153,3 +167,13 @@ class RankFiles(HasStore):
             _private.save_last(module.trainer)
             self.store.sweep()
         super().on_exception(exception)
+
+
+def _before_end(trainer: Any) -> str:
+    """Say how far a fit is; nothing if it has reached its end."""
+    step, steps, epochs = trainer.global_step, trainer.max_steps, trainer.max_epochs or 0
+    if trainer.should_stop or 0 <= steps <= step or 0 <= epochs <= trainer.current_epoch + trainer.is_last_batch:
+        return ""
+    if steps > 0:
+        return f"step {step} of {steps}"
+    return f"epoch {trainer.current_epoch + 1}" + (f" of {epochs}" if epochs > 0 else "")

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.strategies.resume import references, replica_files, tensors, whole_files
 from lightning_dopt.strategies.resume.background import Background
 from lightning_dopt.strategies.resume.copies import snapshot
-from lightning_dopt.strategies.resume.disks import Disks
+from lightning_dopt.strategies.resume.disks import Disks, first_line
 from lightning_dopt.strategies.resume.rank_reader import STAMP, RankReader, State, StoringRanks
 from lightning_dopt.strategies.resume.rank_reader import Main as Main
 from lightning_dopt.strategies.resume.sharing import SharedDisks
@@ -53,6 +54,7 @@ class RankStore(RankReader):
         self._removed: list[tuple[str, list[str]]] = []
         self._committed: set[str] = set()
         self._shared = SharedDisks()
+        self.witness = whole_files.Witness()
         self._background: Background | None = None
 
     def writers(self) -> Disks:
@@ -136,7 +138,7 @@ class RankStore(RankReader):
         state = stamped(snapshot(own) if later else tensors.separated(own), tag)
 
         def write() -> None:
-            io.save_checkpoint(state, file, storage_options=storage_options)
+            self.witness.watch(io, file, lambda: io.save_checkpoint(state, file, storage_options=storage_options))
 
         if self._background is not None:
             self._background.report(tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
@@ -156,8 +158,11 @@ class RankStore(RankReader):
         self.writers().agreed(f"cannot write {save.path}", write_main)
         if self.ranks.interrupted:
             return
-        self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io)
         self._committed.add(save.path)
+        try:
+            self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io)
+        except OSError as error:
+            warnings.warn(f"{save.path} is saved, but files of the save before stay: {first_line(error)}", stacklevel=1)
 
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
         """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from fsspec.core import url_to_fs
 
-from lightning_dopt.strategies.resume import whole_files
+from lightning_dopt.strategies.resume import addresses, whole_files
 from lightning_dopt.strategies.resume.disks import Disks
 
 State = dict[str, Any]
@@ -68,7 +68,7 @@ def _make_room(path: str, part: str, rank: int, leader: bool) -> None:
             with suppress(FileNotFoundError):
                 whole_files.remove(part)
     elif rank == 0:
-        if whole_files.exists(f"{path}.part/{META}"):
+        if addresses.is_whole(f"{path}.part/{META}"):
             _publish(path)
         elif whole_files.names(f"{path}.part"):
             whole_files.discard(f"{path}.part")
@@ -92,10 +92,8 @@ def _hand_in(file: str, address: str | None) -> None:
     """Make a file last: on this disk, or at an address."""
     if address is None:
         whole_files.to_disk(file)
-        return
-    fs, inner = url_to_fs(address)
-    fs.makedirs(os.path.dirname(inner), exist_ok=True)
-    fs.put_file(file, inner)
+    else:
+        addresses.upload(file, address)
 
 
 def _put_in_place(part: str, path: str) -> None:
@@ -112,13 +110,18 @@ def _publish(address: str) -> None:
     """Copy a complete folder to its place. A bucket cannot rename one; until the copy is whole, loading takes the original."""
     fs, inner = url_to_fs(address)
     names = whole_files.names(f"{address}.part")
-    fs.makedirs(inner, exist_ok=True)
+    if META not in names:
+        raise OSError(f"{address}.part was written, but is not listed")
+    with suppress(OSError):  # copying tells if it is missing
+        fs.makedirs(inner, exist_ok=True)
     for name in sorted(names, key=lambda name: name == META):
-        fs.cp_file(f"{inner}.part/{name}", f"{inner}/{name}")
+        addresses.copy(f"{address}.part/{name}", f"{address}/{name}")
     for name in whole_files.names(address):
         if name.endswith(".distcp") and name not in names:
-            fs.rm(f"{inner}/{name}")
-    fs.rm(f"{inner}.part/{META}")
+            addresses.remove(f"{address}/{name}")
+    addresses.remove(f"{address}.part/{META}")
+    if whole_files.exists(f"{address}.part/{META}"):  # loading would take the folder without its shards
+        raise OSError(f"{address}.part/{META} cannot be removed")
     whole_files.discard(f"{address}.part")
 
 
@@ -159,8 +162,13 @@ def on_this_disk(disks: Disks, path: Any, leader: bool) -> Iterator[str]:
         disks.gather(None)  # the copy stays until all have read it
 
 
+def surviving(address: str) -> str:
+    """Return the address of a folder, or that of its successor if this is complete and not yet in place."""
+    return f"{address}.part" if addresses.is_whole(f"{address}.part/{META}") else address
+
+
 def _download(address: str, copy: str) -> None:
-    folder = f"{address}.part" if whole_files.exists(f"{address}.part/{META}") else address
+    folder = surviving(address)
     if whole_files.exists(f"{folder}/{META}"):
         os.mkdir(copy)
         for name in whole_files.names(folder):

@@ -16,12 +16,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from fsspec.core import url_to_fs
 
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
+from lightning_dopt.strategies.resume import addresses
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """What torch and Lightning call the files of a checkpoint that is a folder."""
+_OF_ONE_SAVE = re.compile(r".*\.replicas/step=[^/]*/[^/]*|.*\.part")
+"""Names under which no file of an earlier save is."""
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
 """How network mounts say that they have no ``fsync``."""
 
@@ -37,7 +39,8 @@ class WholeFiles(TorchCheckpointIO):
     """Writes Lightning's checkpoint files under a temporary name in the same folder, and renames them when they are on disk.
 
     Lightning writes to the folder for temporary files and moves the result. If that is another file system, as on most
-    clusters, this copies over the old file, and a kill during the copy leaves neither the old nor the new one.
+    clusters, this copies over the old file, and a kill during the copy leaves neither the old nor the new one. At an
+    address it does not report a write that is denied.
     """
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
@@ -48,10 +51,17 @@ class WholeFiles(TorchCheckpointIO):
         """
         if isinstance(storage_options, Instead):
             storage_options.action()
-        elif storage_options is not None or not is_local(path):
+        elif storage_options is not None:
             super().save_checkpoint(checkpoint, path, storage_options)
-        else:
+        elif is_local(path):
             replace(path, lambda part: _write(checkpoint, part))
+        else:
+            with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
+                _write(checkpoint, file := os.path.join(folder, "copy.ckpt"))
+                if _OF_ONE_SAVE.fullmatch(str(path)):
+                    addresses.upload(file, str(path))
+                else:
+                    replace(path, lambda part: addresses.upload(file, part))
 
     def load_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Read a file.
@@ -95,6 +105,40 @@ def keeps_everything(io: CheckpointIO) -> bool:
     return type(direct(io)) in (WholeFiles, TorchCheckpointIO) and (direct(io) is io or type(io) is AsyncCheckpointIO)
 
 
+class Witness:
+    """Notices that a custom plugin has returned without writing, as Lightning's does if it is denied.
+
+    A plugin may store files under other names or elsewhere. So it is trusted until one has appeared at the path that it was given.
+    """
+
+    def __init__(self) -> None:
+        self._at_paths = False
+
+    def watch(self, io: CheckpointIO, path: Any, write: Callable[[], None]) -> None:
+        """Call ``write``, which lets ``io`` write to ``path``.
+
+        Raises:
+            OSError: the file there is missing, cut short, or the old one.
+        """
+        if type(io) is WholeFiles or direct(io) is not io:
+            return write()
+        before = addresses.info(path)
+        write()
+        after, plain = addresses.info(path), type(io) is TorchCheckpointIO
+        is_file = after is not None and after["type"] == "file"
+        if is_file and after is not None:
+            has_times = bool(after.keys() - {"name", "size", "type"})
+            written = not (has_times and after == before) and (not plain or addresses.is_whole(str(path)))
+        else:
+            written = after is not None
+        if not written and (self._at_paths or plain or is_file):
+            raise OSError(
+                f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
+            )
+        self._at_paths |= written
+        return None
+
+
 def finish(io: CheckpointIO) -> None:
     """Wait until ``io`` has written all files in the background, so that older files can be removed.
 
@@ -114,9 +158,12 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
     """
     if not is_local(path):
         part = f"{path}.part"
+        if addresses.surviving(str(path)) == part:
+            addresses.copy(part, str(path))
         write(part)
-        fs, target = url_to_fs(str(path))
-        fs.mv(url_to_fs(part)[1], target)
+        addresses.copy(part, str(path))
+        with suppress(OSError):  # the next save replaces it
+            addresses.remove(part)
         return
     with _staged(path, write):
         pass
@@ -259,20 +306,19 @@ def real(path: str | os.PathLike[str]) -> str:
 
 def exists(path: str | os.PathLike[str]) -> bool:
     """Whether there is a file or folder at a path or address."""
-    fs, inner = _uncached(path)
-    return bool(fs.exists(inner))
+    return addresses.info(path) is not None
 
 
 def touch(path: str) -> None:
     """Create an empty file at a path or address, with its folder."""
-    fs, inner = _uncached(path)
+    fs, inner = addresses.uncached(path)
     fs.makedirs(inner.rpartition("/")[0], exist_ok=True)
     fs.pipe_file(inner, b"")
 
 
 def names(folder: str | os.PathLike[str]) -> list[str]:
     """The names in a folder at a path or address; none if there is no such folder."""
-    fs, inner = _uncached(folder)
+    fs, inner = addresses.uncached(folder)
     try:
         entries = [str(entry).rstrip("/") for entry in fs.ls(inner, detail=False)]
     except (FileNotFoundError, NotADirectoryError):
@@ -285,7 +331,7 @@ def discard(folder: str) -> None:
     if is_local(folder):
         shutil.rmtree(os.path.expanduser(folder), ignore_errors=True)
         return
-    fs, inner = _uncached(folder)
+    fs, inner = addresses.uncached(folder)
     for name in names(folder):
         with suppress(FileNotFoundError):
             fs.rm(f"{inner}/{name}", recursive=True)
@@ -294,7 +340,7 @@ def discard(folder: str) -> None:
 
 def discard_if_empty(folder: str) -> None:
     """Remove a folder at a path or address, unless it has files or is a link."""
-    fs, inner = _uncached(folder)
+    fs, inner = addresses.uncached(folder)
     with suppress(OSError):
         if fs.isdir(inner) and not names(folder):  # buckets have no empty folders
             fs.rmdir(inner)
@@ -302,14 +348,7 @@ def discard_if_empty(folder: str) -> None:
 
 def download(address: str, path: str) -> str:
     """Copy a file from an address to a local path, and return this path."""
-    fs, inner = _uncached(address)
+    fs, inner = addresses.uncached(addresses.surviving(address))
     with fs.open(inner, "rb") as there, open(path, "wb") as here:
         shutil.copyfileobj(there, here, 2**24)
     return path
-
-
-def _uncached(path: str | os.PathLike[str]) -> tuple[Any, str]:
-    """The file system of a path, without the listings that it remembers: other ranks change the same folders."""
-    fs, inner = url_to_fs(str(path))
-    fs.invalidate_cache()
-    return fs, inner
