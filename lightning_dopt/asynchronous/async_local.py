@@ -111,6 +111,7 @@ class AsyncLocal:
         self._base = start
         self._version = self._quota = self._taken = 0
         self._since = 0.0
+        self._written = self._overwrote = False
 
     # ------------------------------------------------------------------ the loop
 
@@ -124,6 +125,8 @@ class AsyncLocal:
         """
         plan = torch.zeros(2 + self.size, dtype=torch.int64)
         if self.desk is not None:
+            if self._written and self.started and self._differs(self.desk.hub.reference):
+                self.desk.overwrite([lane.live for lane in self.flat.lanes])
             if not self.started:
                 for own, lane in zip(self.desk.hub.reference, self.flat.lanes, strict=True):
                     own.copy_(lane.live)
@@ -137,6 +140,7 @@ class AsyncLocal:
         self._together(lambda: dist.broadcast(plan, HUB, group=self._all))
         self._together(lambda: equal.share(self._base, HUB, self._all))
         self.started = self.running = True
+        self._written = self._overwrote = False
         self._continue_from(Answer(self._base, int(plan[0]), int(plan[2 + self.rank]), bool(plan[1])))
         if self.desk is not None:
             self._threads = [
@@ -172,6 +176,24 @@ class AsyncLocal:
             return False
         self._push(last=False)
         return True
+
+    @property
+    def pushes_next(self) -> bool:
+        """Whether the next :meth:`local_step` ends the phase."""
+        return self._taken + 1 >= self._quota
+
+    def overwrite(self) -> bool:
+        """Note that other code than the optimizer has written the parameters, which the hub would take for a huge step.
+
+        At the end of this phase they replace the hub's reference. Between :meth:`stop` and :meth:`start`, those of rank 0 do.
+
+        Returns:
+            Whether they will. Not in two phases in a row: ranks that only replace each other's weights would average nothing.
+        """
+        self._written = not (self.running and self._overwrote)
+        if self._written:
+            self.pack.reset()
+        return self._written
 
     @torch.no_grad()
     def stop(self) -> None:
@@ -222,12 +244,15 @@ class AsyncLocal:
         taken, seconds = self._taken, time.perf_counter() - self._since
         payloads: list[Tensor] = []
         seed = push_seed(self.rank, self.pushes)
+        self._overwrote, self._written = self._written, False
+        if self._overwrote:
+            self._send_weights()
         if taken:
             payloads = self.pack.encode(self.pack.messages(self._base), seed)
             self.pushes += 1
         began = time.perf_counter()
         if self.desk is None:
-            connection = HubConnection(self.rank, self.steps, self._pairs[self.rank], self.timeout, self.ledger)
+            connection = self._connection()
             connection.send(payloads, self._version, taken, seconds, last)
             answer = connection.receive(self._base)
         else:
@@ -235,6 +260,23 @@ class AsyncLocal:
             answer = self._at_desk(push, last)
         self.ledger.stalled("hub", time.perf_counter() - began)
         return answer
+
+    def _differs(self, reference: list[Tensor]) -> bool:
+        """Whether the parameters differ by more than the rounding that ``eval()`` and ``train()`` of an optimizer leave."""
+        pairs = zip(self.flat.lanes, reference, strict=True)
+        return not all(equal.same_but_for_rounding(lane.live, vector.to(lane.live)) for lane, vector in pairs)
+
+    def _connection(self) -> HubConnection:
+        return HubConnection(self.rank, self.steps, self._pairs[self.rank], self.timeout, self.ledger)
+
+    def _send_weights(self) -> None:
+        """Replace the hub's reference. The push that follows has no change, and only counts the steps."""
+        for base, lane in zip(self._base, self.flat.lanes, strict=True):
+            base.copy_(lane.live)
+        if self.desk is None:
+            self._connection().overwrite(self._base)
+        else:
+            self.desk.overwrite(self._base)
 
     def _at_desk(self, push: Push | None, last: bool) -> Answer:
         """Push the change of the hub's own rank, without a message. If this can block, it runs in a thread with a timeout."""

@@ -74,6 +74,7 @@ class Hub:
         self.alive = set(range(n))
         """Workers that have not left."""
         self._gathered: list[Push] = []
+        self._overwritten = 0  # the version that the last overwrite has made
         self._taken = [0] * n
         self._speeds: dict[int, float] = dict(enumerate(local_steps.speeds or []))
         self._ends: dict[int, float] = {}
@@ -109,10 +110,26 @@ class Hub:
 
     def receive(self, push: Push) -> float | None:
         """Receive a push. Returns the seconds until the hub should step because of it, or ``None`` if it should not."""
+        if push.base < self._overwritten:
+            self._void(push)
         self._gathered.append(push)
         if push.seconds > 0.0:
             self._speeds[push.worker] = push.steps / push.seconds
         return self._delay(push.seconds if self.local_steps.dynamic else 0.0)
+
+    @torch.no_grad()
+    def overwrite(self, weights: Sequence[Tensor]) -> None:
+        """Replace the reference, and reset the outer optimizer. Pushes that began with an earlier one count as no change."""
+        for own, new in zip(self.reference, weights, strict=True):
+            own.copy_(new)
+        self.optimizer = self.rule.outer.build(self.reference)
+        self.version = self._overwritten = self.version + 1
+        for push in self._gathered:
+            self._void(push)
+
+    def _void(self, push: Push) -> None:
+        values = self.rule.signal == "value"
+        push.message = [vector.clone() if values else torch.zeros_like(vector) for vector in self.reference]
 
     def leave(self, worker: int) -> float | None:
         """Remove ``worker``; its pushes are kept. Returns the same as :meth:`receive`."""
@@ -209,7 +226,7 @@ class Hub:
         for own, saved in zip(self.reference, state["reference"], strict=True):
             own.copy_(saved)
         self.optimizer.load_state_dict(state["optimizer"])
-        self.version = int(state["version"])
+        self.version, self._overwritten = int(state["version"]), 0
         self.pushes, self.steps, self._taken = list(state["pushes"]), list(state["steps"]), list(state["taken"])
         self.staleness, self.alive = Counter(state["staleness"]), set(state["alive"])
         self._gathered = [Push(**push) for push in state["gathered"]]

@@ -87,6 +87,12 @@ class PushCodec:
             packing.decode_add(payload, message, 1.0, seed)
         return messages
 
+    def reset(self) -> None:
+        """Forget the residuals."""
+        for state in self._state:
+            for tensor in state.values():
+                tensor.zero_()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors of the memory."""
         return {**stamp(codec=self.codec), "lanes": [{k: t.clone() for k, t in s.items()} for s in self._state]}

@@ -23,7 +23,7 @@ HUB = 0
 """The rank of the hub, which trains as well."""
 
 _HEADER, _BODY = 1, 2  # tags
-_PUSH, _LAST, _FAILED = range(3)  # kinds of messages
+_PUSH, _LAST, _FAILED, _WEIGHTS = range(4)  # kinds of messages
 
 
 class HubConnection:
@@ -58,6 +58,17 @@ class HubConnection:
         self.ledger.sent("hub", sum(p.numel() for p in payloads), header.nbytes)
         self._transfer(dist.isend, [header], _HEADER)
         self._transfer(dist.isend, payloads, _BODY)
+
+    def overwrite(self, weights: list[Tensor]) -> None:
+        """Send weights that replace the hub's reference. The hub does not answer.
+
+        Raises:
+            SyncError: the hub does not take them.
+        """
+        header = torch.tensor([_WEIGHTS, 0, 0, 0])
+        self.ledger.sent("hub", sum(vector.nbytes for vector in weights), header.nbytes)
+        self._transfer(dist.isend, [header], _HEADER)
+        self._transfer(dist.isend, weights, _BODY)
 
     def receive(self, reference: list[Tensor]) -> Answer:
         """Wait for the hub's answer to the last push, and write its reference to ``reference``.
@@ -101,7 +112,7 @@ def serve(desk: RealTimeHub, worker: int, group: dist.ProcessGroup, pack: PushCo
     pushes, last = desk.pushes_of(worker), False
     try:
         while not last:
-            push, last = _receive_push(worker, group, pack, pushes)
+            push, last = _receive_push(desk, worker, group, pack, pushes)
             pushes += push is not None
             _send_answer(desk.hand_in(worker, push, last), worker, group, ledger)
     except SyncError:
@@ -117,11 +128,19 @@ def push_seed(worker: int, number: int) -> int:
     return key(key(0, worker), number)
 
 
-def _receive_push(worker: int, group: dist.ProcessGroup, pack: PushCodec, number: int) -> tuple[Push | None, bool]:
+def _receive_push(
+    desk: RealTimeHub, worker: int, group: dist.ProcessGroup, pack: PushCodec, number: int
+) -> tuple[Push | None, bool]:
     """Receive the next push. Returns it (``None`` if the worker has taken no steps), and whether the worker leaves."""
     header = torch.zeros(4, dtype=torch.int64)
     dist.recv(header, src=worker, group=group, tag=_HEADER)
     kind, version, steps, micros = header.tolist()
+    if kind == _WEIGHTS:
+        weights = [torch.empty_like(vector) for vector in desk.hub.reference]
+        for vector in weights:
+            dist.recv(vector, src=worker, group=group, tag=_BODY)
+        desk.overwrite(weights)
+        return _receive_push(desk, worker, group, pack, number)
     if not steps:
         return None, kind == _LAST
     payloads = pack.receive_buffers()

@@ -99,6 +99,12 @@ class RealTimeHub:
             self.check()
             return self._answer(worker)
 
+    def overwrite(self, weights: list[Tensor]) -> None:
+        """See :meth:`Hub.overwrite`."""
+        with self._changed:
+            self.hub.overwrite(weights)
+            self._reference = None
+
     def pushes_of(self, worker: int) -> int:
         """Return the number of pushes received from a worker."""
         with self._changed:

@@ -77,7 +77,7 @@ class ChannelState:
         self.codec.clear()
         if self.by_neighbor:
             self.memory.clear()
-        for tensor in self.memory.values():
+        for tensor in (*self.memory.values(), *self.relay.values()):
             tensor.zero_()
 
     def tensors(self) -> Tensors:

@@ -333,9 +333,7 @@ class Engine(EngineState):
             if order != "atc" and self.schedule.may_be_due(runner.sync, step):
                 self.flat.reclaim()
                 kept = self.zero_rates.keep()
-                self._rounds.send(runner, step)
-                if order == "cta":
-                    yield from runner.apply(step)
+                yield from self._rounds.begin(runner, step)
                 self.zero_rates.restore(kept)
         due = {runner.sync.what.slot for runner in self.between if runner.sync.when.due(step)}
         if self.between:
@@ -435,11 +433,12 @@ class Engine(EngineState):
         Messages in flight are dropped. The next round of a sync with an anchor is a plain average.
         """
         for runner in self.runners:
-            if runner.refers:
+            if runner.refers or runner.remembers:
                 yield from runner.land()
                 for lane in runner.lanes:
                     lane.abandon()
-                runner.stale = True
+                    lane.holds = False
+                runner.stale = any(lane.anchor is not None for lane in runner.lanes)
 
     def never_averages(self, steps: float) -> bool:
         """Whether no average of parameters or gradients reaches this replica in a run of ``steps`` steps."""

@@ -20,6 +20,14 @@ def digests(tensors: Iterable[Tensor]) -> list[int]:
     return digest_each((as_bytes(distinct(tensor.data)), 0) for tensor in tensors)
 
 
+def same_but_for_rounding(now: Tensor, before: Tensor) -> bool:
+    """Return whether a tensor was at most changed and changed back, as by ``eval()`` and ``train()`` of an optimizer."""
+    if not now.numel():
+        return True
+    limit = 4 * torch.finfo(now.dtype).eps * before.abs().max()
+    return bool((now - before).abs().max() <= limit)
+
+
 def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None) -> list[bool]:
     """For each tensor, whether it differs between the ranks of a group. Collective."""
     if dist.get_world_size(group) == 1:

@@ -55,6 +55,8 @@ class LaneRunner:
         self.flights: list[Flight] = []
         self.late: Tensor | None = None
         """Change of this rank that came too late for a round; it is added to the next message."""
+        self.holds = False
+        """Whether the weights were overwritten, so that no change is sent and no result merged until all ranks start again."""
         self.last_step = 0
         self._lent = False  # whether the live tensors hold a message instead of weights
         self._at_rest = sync.apply == Blocking() or sync.apply == Blocking(order="cta")
@@ -115,7 +117,7 @@ class LaneRunner:
     def _message(self, buffers: list[Tensor]) -> Tensor:
         """What is sent: the live tensor, or its change since the anchor."""
         live = self.lane.live
-        self._lent = self.lends
+        self._lent = self.lends and not self.holds
         message = live if self._lent else self.channel.buffers.take(buffers)
         if self.sync.signal == "value":
             if message is not live:
@@ -123,6 +125,8 @@ class LaneRunner:
             if self.pull != 1.0 and self.anchor is not None:
                 message.add_(self._reference(self.anchor), alpha=self.pull - 1.0)
             return message
+        if self.holds:
+            return message.zero_()
         assert self.anchor is not None
         if self.anchor.device == live.device:
             return torch.sub(self.anchor, live, out=message)
@@ -179,7 +183,8 @@ class LaneRunner:
         new = yield from self._move_reference(result)
         merge = self.sync.apply.merge
         keep = flight.sent is not None and merge.needs_sent and bool(self.corrections)  # they read it, too
-        merge(self.lane.live, new, flight.sent.clone() if keep and flight.sent is not None else flight.sent)
+        if not self.holds:
+            merge(self.lane.live, new, flight.sent.clone() if keep and flight.sent is not None else flight.sent)
         for correction in self.corrections:
             sent = new if flight.sent is None else flight.sent  # there is none if no correction reads it
             correction.on_applied(self.sync.what.slot, self.lane, sent, new, step - self.last_step)
@@ -336,6 +341,7 @@ class LaneRunner:
             "flights": [f.state_dict() for f in self.flights if f.landed],
             "last_step": self.last_step,
             "late": self.late,
+            **({"holds": True} if self.holds else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -347,5 +353,6 @@ class LaneRunner:
         self.channel.load(state["channel"])
         self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])
+        self.holds = bool(state.get("holds"))
         late = state.get("late")
         self.late = None if late is None else late.to(self.lane.live.device, copy=True)

@@ -26,6 +26,15 @@ class Rounds:
         self.builder, self.schedule, self.checks, self.buffers = builder, schedule, checks, buffers
         self.drift = Drift(builder.plan, builder.world, builder.flat)
 
+    def begin(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Before the forward pass: send a round of order ``cta`` or ``awc``, and apply the first kind."""
+        if runner.stale:
+            yield from self._average(runner, step)
+            return
+        self.send(runner, step)
+        if runner.sync.apply.order == "cta":
+            yield from runner.apply(step)
+
     def tick(self, runner: SyncRunner, step: int) -> Comm[None]:
         """After the optimizer's update: run the round of this step, or apply what is due of earlier ones."""
         if runner.sync.apply.order == "atc" and self.schedule.due(runner.sync, step):
@@ -64,7 +73,7 @@ class Rounds:
         sent = sent or (not runner.sync.apply.delay and all(lane.last_step == step for lane in runner.lanes))
         for lane in runner.lanes:
             yield from lane.drain()
-        if step and runner.lanes and not sent:
+        if step and runner.lanes and (runner.stale or not sent):
             yield from self.run(runner, step)
         for lane in runner.lanes:
             yield from lane.drain()
@@ -85,7 +94,7 @@ class Rounds:
     def _average(self, runner: SyncRunner, step: int) -> Comm[None]:
         """A plain average in place of a round with an anchor that is out of date: replicas and anchors are equal afterwards."""
         average = self.builder.plain_average(runner, step)
-        average.send(step)
+        self.send(average, step)
         yield from average.apply(step)
         runner.renew()
         runner.rounds += 1

@@ -34,6 +34,11 @@ class SyncRunner:
         anchored = any(lane.anchor is not None for lane in self.lanes)
         return anchored and (self.sync.outer is not None or not self.sync.codec.exact)
 
+    @property
+    def remembers(self) -> bool:
+        """Whether a round mixes the parameters with earlier values: by an anchor, or by a message in flight."""
+        return self.sync.what.slot == "parameters" and (self.refers or self.sync.apply.overlaps)
+
     def send(self, step: int) -> None:
         """Start one round on every lane."""
         for packed in self.packed:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
-from lightning_dopt.engine.equal import KnownMeans
+from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.inner import Shards
 from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import _private
@@ -81,6 +81,7 @@ class ShardEngine(Engine):
             options["flat"] = FlatTensors(shards, [*chosen, *(options.get("gradient_groups") or ()), copies])
         super().__init__(plan, shards, world, sync_buffers=False, name=NAME, shards=Shards(self.whole, norm), **options)
         self._hidden: list[Tensor] | None = None
+        self._shown: list[int] = []
         self._known = KnownMeans(world)
 
     @cached_property
@@ -171,10 +172,15 @@ class ShardEngine(Engine):
             else:
                 yield from self.average([field.name for field in lane.fields])
         self._write()
+        self._shown = digests(self.parameters.values())
 
     def hide_mean(self) -> None:
-        """Restore this node's weights."""
+        """Restore this node's weights, unless other code has replaced the mean."""
         if self._hidden is None:
+            return
+        self._read()
+        if digests(self.parameters.values()) != self._shown:
+            self._hidden = None
             return
         for k, (lane, own) in enumerate(zip(self.flat.lanes, self._hidden, strict=True)):
             self._known.keep({k: lane.live.clone()})

@@ -15,6 +15,7 @@ from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State
 from lightning_dopt.strategies.resume._private_loops import validation_due
@@ -101,6 +102,10 @@ class AsyncStrategy(ReplicaStrategy):
         """False: ranks take different numbers of steps."""
         return False
 
+    @property
+    def _on_write(self) -> OnWrite:
+        return "note"
+
     def _trains_alone(self) -> bool:
         return self.exchange is not None and self.exchange.running
 
@@ -132,12 +137,27 @@ class AsyncStrategy(ReplicaStrategy):
             self._begin_training()
         assert self.exchange is not None
         if not self.exchange.running:
-            self.exchange.start()
+            self._switch(self.exchange.start)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
         assert self.driver is not None
         if self.driver.is_clock(optimizer):
-            self.after_local_step(self.exchange.local_step())
+            self.follow_writes(in_step=True)
+            result = self.exchange.local_step()
+            if result is not False:  # a hub's worker within a phase keeps its weights
+                self._writes.synced()
+            self.after_local_step(result)
         return out
+
+    def _switch(self, start_or_stop: Callable[[], None]) -> None:
+        """Start or stop the exchange, which changes the weights."""
+        self.look_for_writes()
+        self.follow_writes(in_step=False)
+        start_or_stop()
+        self._writes.synced()
+
+    @abstractmethod
+    def follow_writes(self, in_step: bool) -> None:
+        """Act on weights that the user's code has written, before a local step of the exchange, or its start or stop."""
 
     def after_local_step(self, result: object) -> None:
         """Called after each step with the result of :meth:`Exchange.local_step`."""
@@ -149,10 +169,10 @@ class AsyncStrategy(ReplicaStrategy):
             ValueError: other parameters are trainable than when training began.
         """
         if self.exchange is not None and self.exchange.running and not self.interrupted:
-            self.exchange.stop()
+            self._switch(self.exchange.stop)
             while self._saves_with_others():
-                self.exchange.start()
-                self.exchange.stop()
+                self._switch(self.exchange.start)
+                self._switch(self.exchange.stop)
         # After the exchange has stopped, so that every rank raises this error and none that of a lost connection.
         if self._changes is not None and self.fitting and self._begun and self._changes.trained:
             raise ValueError(
@@ -175,7 +195,7 @@ class AsyncStrategy(ReplicaStrategy):
         """See :meth:`ReplicaStrategy.before_validation`."""
         if self.exchange is not None and not self._begun and not self._trainer.sanity_checking:
             self._begin_training()  # a resumed run may start with validation, other ranks with steps
-            self.exchange.start()
+            self._switch(self.exchange.start)
         self._validates = True
         self.settle()
         self._validates = False

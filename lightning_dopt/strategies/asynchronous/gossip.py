@@ -128,6 +128,14 @@ class AsyncGossipStrategy(AsyncStrategy):
                 momentum = Dadao.of(self.topology, self.world_size, decay, 0.25 / lr)
         return AsyncGossip(flat, self.topology, rate, self.seed, self.timeout, momentum, self.max_ahead, ledger)
 
+    def follow_writes(self, in_step: bool) -> None:
+        """Warn of a write between two steps; one while all ranks wait becomes their start."""
+        assert self.exchange is not None
+        if self.exchange.running and self.world_size > 1:
+            advice = "write them in on_validation_end, where all ranks wait, or use GossipStrategy"
+            self._writes.warn(f"{type(self).__name__}, in which ranks write at different moments,", advice)
+        self._writes.forget()
+
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """See :meth:`AsyncStrategy.optimizer_step`; with DADAO the learning rate must be that of the start."""
         if self.momentum == "dadao" and (found := _constants(self.optimizers)) != self._constants:

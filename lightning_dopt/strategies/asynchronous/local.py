@@ -109,6 +109,15 @@ class AsyncLocalStrategy(AsyncStrategy):
         rule = self._rule(self.world_size)
         return AsyncLocal(flat, rule, self.local_steps, self.codec, self.total_steps, self.timeout, ledger)
 
+    def follow_writes(self, in_step: bool) -> None:
+        """Let written weights replace the hub's reference. A device is waited for only at the end of a phase."""
+        assert isinstance(self.exchange, AsyncLocal)
+        if in_step and not self.exchange.pushes_next:
+            return
+        if self._writes.was_written() and not self.exchange.overwrite():
+            self._writes.warn("the hub, after two such phases in a row,", "write less often, or use DiLoCoStrategy")
+        self._writes.forget()
+
     def after_local_step(self, result: object) -> None:
         """After a new reference, reset the inner state if wanted, and stop training after ``total_steps``."""
         if not result:

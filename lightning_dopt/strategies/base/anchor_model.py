@@ -34,7 +34,7 @@ def anchor_lanes(engine: Engine) -> list[Lane]:
     anchors: dict[str, Tensor] = {}
     for runner in engine.runners:
         for lane in runner.lanes:
-            if lane.anchor is not None and runner.sync.what.slot == "parameters" and not runner.stale:
+            if lane.anchor is not None and runner.sync.what.slot == "parameters" and not (runner.stale or lane.holds):
                 anchors |= {field.name: field.of(lane.anchor) for field in lane.lane.fields}
     engine.flat.reclaim()
     with torch.no_grad():

@@ -20,14 +20,15 @@ from lightning_dopt.strategies.base.meter import Meter
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, OptimizerIndex
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
+from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 
 
 class PlanDriver:
     """Runs a plan between the replicas of one fit, whatever part of its replica a rank holds.
 
     A strategy creates it in ``setup``, once the optimizers exist, and calls :meth:`check`. In each step it calls
-    :meth:`before_step`, passes :meth:`wrap` of the closure to the optimizer, and calls :meth:`after_step`. The base class of
-    all strategies calls :meth:`warn`.
+    :meth:`before_step`, passes :meth:`wrap` of the closure to the optimizer, and calls ``writes.stepped`` and
+    :meth:`after_step`. The base class of all strategies calls :meth:`warn`, and lets ranks agree on written weights.
 
     Args:
         trainer: The Trainer of the fit.
@@ -36,6 +37,7 @@ class PlanDriver:
         step_seconds: See :class:`Meter`.
         watches: Whether gradient syncs may start during the backward pass that the closure runs. With ``False`` they start
             after the closure, or from a call of :meth:`watch_gradients` on.
+        on_write: See :class:`WrittenWeights`.
 
     Raises:
         ValueError: optimizers that no plan can work with.
@@ -48,9 +50,11 @@ class PlanDriver:
         clock: int = 0,
         step_seconds: float | None = None,
         watches: bool = True,
+        on_write: OnWrite = "agree",
     ) -> None:
         self.trainer, self.module = trainer, trainer.lightning_module
         self._make, self._clock, self._watches = make, clock, watches
+        self._on_write = on_write
         self._precision = trainer.precision_plugin
         self._stepping: int | None = None  # the optimizer that the gradients in progress are for
         self._silent = False
@@ -62,6 +66,7 @@ class PlanDriver:
         self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
         self.engine: Engine = self._make(self.index)
         self.copies = CopiesOfWeights(inner)
+        self.writes: WrittenWeights = WrittenWeights(self.engine, self.index, self._on_write, self._watches)
         self.idle: bool = self.engine.half.idle and self.engine.world.clock is None
         """Whether there is nothing to do between the backward pass and the optimizer's update."""
 
@@ -117,6 +122,7 @@ class PlanDriver:
     def before_step(self) -> None:
         """Run the syncs that come before the forward pass."""
         self.meter.computed()
+        self.writes.before_forward()
         if not self.engine.rests:
             self.engine.run(self.engine.before_step())
 
@@ -131,6 +137,7 @@ class PlanDriver:
             raise ValueError(
                 "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
             )
+        closure = self.writes.before_update(closure)
         if self.idle:
             return closure
 
@@ -177,20 +184,19 @@ class PlanDriver:
         """Whether the steps of an optimizer are those that the plan counts."""
         return self.position(optimizer) == self.index.clock
 
-    def after_step(self) -> bool:
-        """Run the syncs that are due after a step of the clock optimizer.
-
-        Returns:
-            Whether they may have changed the weights.
-        """
+    def after_step(self) -> None:
+        """Run the syncs that are due after a step of the clock optimizer."""
         engine = self.engine
         self.meter.computed()
         if engine.rests:
             engine.count()
-            return False
-        with self.copies.following(engine) if engine.communicates() else nullcontext():
+            return
+        communicates = engine.communicates()
+        if communicates:
+            self.writes.hold()
+        with self.copies.following(engine) if communicates else nullcontext():
             engine.run(engine.after_step())
-        return True
+        self.writes.synced()
 
     # ------------------------------------------------------------------ the end
 

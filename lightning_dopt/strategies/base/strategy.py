@@ -7,7 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -28,6 +28,7 @@ from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.optimizers import State
 from lightning_dopt.strategies.base.options import KnownOptions, check_backend
+from lightning_dopt.strategies.base.written import WrittenWeights
 from lightning_dopt.strategies.processes import failure
 from lightning_dopt.strategies.processes.devices import OnDevice
 from lightning_dopt.strategies.processes.hangs import Hangs
@@ -188,14 +189,38 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         return [int(stop), int(self._signal is not None and self._signal.requeues)]
 
     def _reduce_stop(self, stop: bool) -> Callable[[], bool]:
-        """Start to exchange whether any rank stops, or was warned of the time limit. Collective.
+        """Start to exchange whether any rank stops, was warned of the time limit, or has found written weights. Collective.
 
         Returns:
             A function that waits for the exchange, saves after a warning, and returns whether to stop. The ledger counts the
             wait under ``"stop"``.
         """
-        pending = self._reduce_max(upload(self._flags(stop), torch.int64, self.root_device))
-        return self._acting_on(lambda: cast("list[int]", pending().tolist()))
+        writes = self._watched_writes
+        own = upload(self._flags(stop) + ([] if writes is None else [0]), torch.int64, self.root_device)
+        if writes is not None:
+            own[-1] = writes.written
+        pending = self._reduce_max(own)
+
+        def received() -> list[int]:
+            flags: list[int] = pending().tolist()
+            if writes is not None and flags.pop():
+                writes.restart()
+            return flags
+
+        return self._acting_on(received)
+
+    def _agree_on_writes(self) -> None:
+        """Before the plan is completed, let it follow weights that were written since the last step. Collective."""
+        if (writes := self._watched_writes) is not None:
+            writes.compare()
+            if self.reduce_boolean_decision(writes.was_written(), all=False):
+                writes.restart()
+
+    @property
+    def _watched_writes(self) -> WrittenWeights | None:
+        """This rank's writes, if the plan sends weights; that is the same on all ranks, whichever part they hold."""
+        sends = self.driver is not None and any(sync.what.slot == "parameters" for sync in self.driver.engine.plan)
+        return self.driver.writes if self.driver is not None and sends else None
 
     def _acting_on(self, received: Callable[[], list[int]]) -> Callable[[], bool]:
         def wait() -> bool:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import torch
 from torch import Tensor
 
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.equal import same_but_for_rounding as same_but_for_rounding
 from lightning_dopt.slots import real
 
 
@@ -104,14 +104,6 @@ class LeftWeights:
             self.own[tensor], tensor.data = tensor.data, own
         for buffer, own in self.buffers.items():
             _exchange(buffer, own)
-
-
-def same_but_for_rounding(now: Tensor, before: Tensor) -> bool:
-    """Return whether a tensor was at most changed and changed back, as by ``eval()`` and ``train()`` of an optimizer."""
-    if not now.numel():
-        return True
-    limit = 4 * torch.finfo(now.dtype).eps * before.abs().max()
-    return bool((now - before).abs().max() <= limit)
 
 
 def _exchange(here: Tensor, there: Tensor) -> None:

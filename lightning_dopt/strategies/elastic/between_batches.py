@@ -10,9 +10,10 @@ from typing import Any
 import torch
 
 from lightning_dopt.elastic import ElasticEngine, ElasticRounds
+from lightning_dopt.engine.equal import same_but_for_rounding
 from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.strategies.base.consensus import ConsensusModel
-from lightning_dopt.strategies.base.weights import WeightSwap, same_but_for_rounding
+from lightning_dopt.strategies.base.weights import WeightSwap
 
 
 class AnchorModel(ConsensusModel):

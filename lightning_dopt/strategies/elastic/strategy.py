@@ -33,6 +33,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume import replica_files, whole_files
@@ -326,35 +327,31 @@ class ElasticStrategy(ReplicaStrategy):
 
     # ------------------------------------------------------------------ changes of the weights
 
-    def _note_writes(self) -> None:
+    @property
+    def _on_write(self) -> OnWrite:
+        return "note"
+
+    def look_for_writes(self) -> None:
         """Tell the engine if the user's code has overwritten the weights. Waits for the device."""
-        assert self._changes is not None
-        if self._changes.was_written():
+        super().look_for_writes()
+        if self.driver is not None and self._writes.was_written():
             self.rounds.engine.written = True
-            self._changes.forget()
-            self._changes.end()
+            self._writes.forget()
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
         """Within the block a round changes the weights; the copies that optimizers keep of them follow."""
         assert self.driver is not None
-        assert self._changes is not None
-        self._note_writes()
+        self.look_for_writes()
         with self.driver.copies.following():
             yield
-        self._changes.end()
+        self._writes.synced()
 
     def on_validation_end(self) -> None:
         """See :class:`ReplicaStrategy`."""
         super().on_validation_end()
         if self.fitting:
-            self._note_writes()
-
-    def before_validation(self) -> None:
-        """See :class:`ReplicaStrategy`."""
-        if self.fitting:
-            self._note_writes()
-        super().before_validation()
+            self.look_for_writes()
 
     def _warn_at_start(self) -> None:
         """Others may join at any time."""
@@ -390,11 +387,10 @@ class ElasticStrategy(ReplicaStrategy):
 
     def finish_training(self) -> None:
         """Complete the current round, and leave the anchors in the module."""
-        if self.driver is None or self._changes is None or self.interrupted:
+        if self.driver is None or self.interrupted:
             super().finish_training()
             return
         self._checkpoints.hide()
-        self._changes.begin()  # compares the weights with those after the last step
         with self._changing():
             if not self.driver.engine.at_rest:
                 self.rounds.end()
@@ -406,7 +402,6 @@ class ElasticStrategy(ReplicaStrategy):
         """See :class:`ReplicaStrategy`; one worker writes."""
         if self.writes:
             if self.fitting and not self.interrupted:
-                self._note_writes()
                 self.rounds.wait()
             super().save_checkpoint(checkpoint, filepath, storage_options)
 

@@ -86,6 +86,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         self._share_buffers()
         self._checkpoints.end()
         if self.replicas is not None:
+            self._agree_on_writes()
             self.replicas.leave_mean(self._unite_optimizers)
         if self.whole_at_end or self._start_method != "popen":  # Lightning returns rank 0's module to the parent
             with self._answers("weights of all stages"):

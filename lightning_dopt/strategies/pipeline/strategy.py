@@ -346,6 +346,7 @@ class PipelineStrategy(PipelineEvaluation):
             closure = self.replicas.wrap(closure, optimizer)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
         if self.replicas is not None:
+            self.replicas.writes.stepped()
             self.replicas.after_step()
         self.steps += 1
         idle = self.staged.idle if self.staged is not None else None

@@ -206,8 +206,7 @@ class PlannedStrategy(ReplicaStrategy):
             return closure() if self._chosen is None else driver.wrap(closure, optimizer)()
 
         out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=synchronized, **options)
-        assert self._changes is not None
-        self._changes.stepped()
+        driver.writes.stepped()
         self._sync_parameters(driver)
         return out
 
@@ -284,8 +283,6 @@ class PlannedStrategy(ReplicaStrategy):
         run, _ = self._measured_run()
         self.choice = choose_for(run, self.prefer, self.max_loss, self._objection)
         self._take(_stored(self.choice))
-        assert self._changes is not None
-        self._changes.begin()
 
     def _conclude(self) -> None:
         """End the measurements, change the method if another is clearly faster, and print the choice."""

@@ -18,6 +18,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.checks import refuse_unequal_names
 from lightning_dopt.strategies.base.collectives import Collectives
 from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.written import WrittenWeights
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.pacer import Pacer
 from lightning_dopt.strategies.replica.places import Place, refuse_places
@@ -55,6 +56,16 @@ class Agreement(Collectives):
         """Whether all ranks take the same steps, so that a collective between two steps is possible."""
         return self.world_size > 1 and not self.tolerant
 
+    @property
+    def _writes(self) -> WrittenWeights:
+        assert self.driver is not None
+        return self.driver.writes
+
+    def look_for_writes(self) -> None:
+        """Look for weights that the user's code has written, unless the module holds others than the replica's own."""
+        if self.driver is not None and self.consensus is not None and not self.consensus.shown:
+            self.driver.writes.compare()
+
     def _start_training(self) -> None:
         """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded."""
         if self.engine is not None:
@@ -79,6 +90,7 @@ class Agreement(Collectives):
             return self._broadcast_stop(stop)
         assert self.engine is not None
         assert self._changes is not None
+        self.look_for_writes()
         carrier, trained = self.engine.carrier, self._changes.trained
         if (
             trained and self.engine.world.leave_out is None
@@ -88,9 +100,8 @@ class Agreement(Collectives):
 
     def _ask(self, stop: bool, trained: bool, carrier: LeaveOut | GradientHalf) -> Callable[[], bool]:
         """Agree only after a round in which a rank has asked for it. The question travels with what is sent anyway."""
-        assert self._changes is not None
         warned = self._signal is not None and self._signal.requeues
-        carrier.asks = stop or warned or trained or self._changes.was_written()
+        carrier.asks = stop or warned or trained or self._writes.was_written()
 
         def wait() -> bool:
             asked, carrier.asked = carrier.asked, False
@@ -117,7 +128,7 @@ class Agreement(Collectives):
         places = [0] * self.world_size
         places[self.global_rank] = place.at(self.engine.step)
         own = upload([*places, *self._flags(stop), self._changes.trained, 0], torch.int64, self.root_device)
-        own[-1] = self._changes.written
+        own[-1] = self.driver is not None and self._writes.written
         pending = self._reduce_max(own)
 
         def wait() -> bool:
@@ -132,17 +143,10 @@ class Agreement(Collectives):
             if trained:
                 self._adopt()
             elif written:
-                self._restart()
+                self._writes.restart()
             return bool(stops)
 
         return wait
-
-    def _restart(self) -> None:
-        """Reset the plan's memories and anchors on all ranks, because weights were written between steps."""
-        assert self.engine is not None
-        assert self._changes is not None
-        self.engine.run(self.engine.restart())
-        self._changes.forget()
 
     def _adopt(self) -> None:
         """Follow a changed set of trainable parameters on all ranks.
@@ -177,7 +181,7 @@ class Agreement(Collectives):
         if not changed:
             return
         if self._resumed:
-            self._adopt() if self._on_any_rank(self._changes.trained) else self._restart()
+            self._adopt() if self._on_any_rank(self._changes.trained) else self._writes.restart()
             return
         self._share_start(module)
         self._connect()
@@ -192,6 +196,9 @@ class Agreement(Collectives):
 
     def _compare_places(self, place: Place) -> None:
         """Check that all ranks have reached the same place: one with fewer batches would wait for ever."""
+        self.look_for_writes()
+        if self.driver is not None and self.world_size == 1:
+            self.driver.writes.hold()
         if self.in_step and self.engine is not None and not self.interrupted:
             with self._watch.resting(self.engine.step) if self._watch is not None else nullcontext():
                 self._agree(False, place)()

@@ -115,6 +115,9 @@ class ReplicaCheckpoints:
             return dict(self._consensus)
         done = s.interrupted or self._ended
         if not (done or not s.fitting or s.consensus is None or s.consensus.shown):
+            s.look_for_writes()
+            if s.driver is not None:
+                s.driver.writes.hold()
             s.consensus.show(read_only=True)
             self._showing = True  # until the checkpoint is written
         lends = s.store.lends or s.consensus is None or not s.consensus.shown

@@ -46,8 +46,10 @@ class ReplicaEvaluation(Agreement):
 
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in after all callbacks, unless one has written others."""
-        if self.consensus is not None and self.consensus.hide() and self._changes is not None:
-            self._changes.write()
+        if self.consensus is not None and self.consensus.shown and self.driver is not None:
+            if self.consensus.hide():
+                self._writes.write()
+            self._writes.synced()
         super().on_validation_end()
 
     def finish_training(self) -> None:

@@ -46,6 +46,7 @@ from lightning_dopt.strategies.base.embeddings import with_dense_tables
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.start import share_start
+from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
@@ -281,17 +282,23 @@ class ReplicaStrategy(ReplicaEvaluation):
         module = self.lightning_module
         assert module is not None
         if self.driver is None:
-            self.driver = PlanDriver(self._trainer, self._make_engine, self.clock_index, self.link_step_seconds)
+            self.driver = PlanDriver(
+                self._trainer, self._make_engine, self.clock_index, self.link_step_seconds, on_write=self._on_write
+            )
         else:
             self.driver.reconnect()
         self.engine = self.driver.engine
         self.consensus = self.consensus_class(self.engine, module)
         self.consensus.anchored = self.evaluate == "anchor"
-        self._changes = Changes(module, self.engine)
+        self._changes = Changes(module)
         measures = self.pace is not None or self.measure_every > 0
         self._has_local_steps = self.driver.idle and not (measures or self.driver.index.several)
         if self.pacer is not None:
             self.pacer.engine = self.engine
+
+    @property
+    def _on_write(self) -> OnWrite:
+        return "warn" if self.tolerant else "agree"
 
     def _make_engine(self, index: OptimizerIndex) -> Engine:
         """Create the engine of the module and its optimizers."""
@@ -325,15 +332,13 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._checkpoints.hide()
         if not self._begun:
             self._begin_training()
-        assert self._changes is not None
         assert self.consensus is not None
         self.consensus.known.forget()
         if self._in_local_step:
-            self._changes.begin()
+            self.driver.writes.before_forward()
             return super().training_step(*args, **kwargs)
         if self.driver.engine.is_late:
             return skipped_loss(self.root_device)
-        self._changes.begin()
         self.driver.before_step()
         return super().training_step(*args, **kwargs)
 
@@ -343,7 +348,6 @@ class ReplicaStrategy(ReplicaEvaluation):
             self._begin_training()
         driver = self.driver
         assert driver is not None
-        assert self._changes is not None
         engine = driver.engine
         if self._has_local_steps and engine.rests:
             return self._local_step(driver, optimizer, closure, model or driver.module, kwargs)
@@ -355,11 +359,11 @@ class ReplicaStrategy(ReplicaEvaluation):
             return None
         if engine.is_late and not any(engine.gradients):
             closure()
+            driver.writes.compare()
             self._sync_parameters(driver)
-            self._changes.end()
             return None
         out = super().optimizer_step(optimizer, driver.wrap(closure, optimizer), model, **kwargs)
-        self._changes.stepped()
+        driver.writes.stepped()
         if driver.is_clock(optimizer):
             self._sync_parameters(driver)
         return out
@@ -368,24 +372,22 @@ class ReplicaStrategy(ReplicaEvaluation):
         self, driver: PlanDriver, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]
     ) -> Any:
         """Take a step between two rounds, which is only counted."""
-        assert self._changes is not None
+        closure = driver.writes.before_update(closure)
         self._in_local_step = True
         try:
             out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=closure, **options)
         finally:
             self._in_local_step = False
-        self._changes.stepped()
+        driver.writes.stepped()
         driver.engine.count()
         driver.meter.stepped()
         return out
 
     def _sync_parameters(self, driver: PlanDriver) -> None:
         """Run the syncs that are due after a step of the clock optimizer."""
-        assert self._changes is not None
         if self.pacer is not None:
             self.pacer.computed()
-        if driver.after_step():
-            self._changes.end()
+        driver.after_step()
         if self.pacer is not None:
             driver.engine.run(self.pacer.agree())
         self._measure(driver)

@@ -366,8 +366,10 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             closure = self.driver.wrap(closure, optimizer)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
         self._calls.free()
-        if self.driver is not None and self.driver.is_clock(optimizer):
-            self.driver.after_step()
+        if self.driver is not None:
+            self.driver.writes.stepped()
+            if self.driver.is_clock(optimizer):
+                self.driver.after_step()
         self.steps += 1
         self._counter.step = self.steps
         if self._trains or self.lightning_module.automatic_optimization:  # not in a hook at the end of an epoch
@@ -379,6 +381,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._checkpoints.end()
         self._share_buffers()
         if self._nodes is not None and self.driver is not None:
+            self._agree_on_writes()
             self._nodes.end(self.driver, self._unite_optimizers)
 
     def teardown(self) -> None:

@@ -1,0 +1,81 @@
+"""A sample of tensors that meets every row and every column, and is cheap enough for each step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lightning_dopt.slots import distinct, real
+
+WHOLE = 1024
+"""Tensors up to this number of elements are in the sample whole."""
+_LONGEST = 2**20
+"""Elements of a line; longer ones are thinned."""
+
+Sample = Tensor | tuple[bytes, torch.dtype]
+
+
+class Lines:
+    """A line of elements along each axis of each tensor. Their order does not depend on where and how the tensors lie.
+
+    Args:
+        tensors: They must stay in their memory.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._lines = [line for tensor in tensors for line in _lines(distinct(real(tensor.detach())))]
+        self._lines = self._lines or [real(tensors[0].detach()).new_zeros(1)]  # all shards of this rank are empty
+        first = self._lines[0]
+        # Views that torch.cat takes as they are; flattening the others copies them, so it is done in each take.
+        self._lines = [line.view(-1) if line.is_contiguous() else line for line in self._lines]
+        self._are_vectors = all(line.dim() == 1 and line.device == first.device for line in self._lines)
+        self._gather: tuple[Tensor, Tensor] | None = None
+        self._host: tuple[np.ndarray, np.ndarray] | None = None
+        if len({(line.untyped_storage().data_ptr(), line.dtype) for line in self._lines}) > 1:
+            return
+        places = torch.cat([_places(line) for line in self._lines])
+        memory = first.as_strided((int(places.max()) + 1,), (1,), 0)
+        self._gather = memory, places.to(first.device)
+        if first.is_cpu:  # each operation of torch would add 1 % to the step of a small model; NumPy has no bfloat16
+            self._host = np.from_dlpack(memory.view(torch.uint8)).view(f"u{memory.itemsize}"), places.numpy()
+
+    def take(self) -> Sample:
+        """Copy the elements; see :func:`values`."""
+        if self._host is not None:
+            return self._host[0].take(self._host[1]).tobytes(), self._lines[0].dtype
+        if self._gather is not None:
+            return self._gather[0].index_select(0, self._gather[1])
+        device = self._lines[0].device
+        return torch.cat(self._lines if self._are_vectors else [line.flatten().to(device) for line in self._lines])
+
+
+def values(sample: Sample) -> Tensor:
+    """Return the elements of a sample."""
+    return sample if isinstance(sample, Tensor) else torch.frombuffer(bytearray(sample[0]), dtype=sample[1])
+
+
+def known_equal(one: Sample, other: Sample) -> bool:
+    """Whether two samples are equal; ``False`` on an accelerator, which would have to be waited for."""
+    if isinstance(one, tuple) and isinstance(other, tuple):
+        return one == other
+    return values(one).is_cpu and torch.equal(values(one), values(other))
+
+
+def _lines(tensor: Tensor) -> list[Tensor]:
+    """Return views of the sample. They cross off the edges, where padding and inputs that are always zero tend to be."""
+    if tensor.numel() <= WHOLE:
+        return [tensor] if tensor.numel() else []
+    point = [length * 3 // 7 for length in tensor.shape]
+    along = [slice(None, None, 1 + length // _LONGEST) for length in tensor.shape]
+    return [tensor[(*point[:axis], along[axis], *point[axis + 1 :])] for axis in range(tensor.dim())]
+
+
+def _places(view: Tensor) -> Tensor:
+    """Return the positions of a view's elements in its storage."""
+    places = torch.tensor(view.storage_offset(), device="cpu")
+    for length, stride in zip(view.shape, view.stride(), strict=True):
+        places = places[..., None] + stride * torch.arange(length, device="cpu")
+    return places.flatten()

@@ -1,0 +1,125 @@
+"""Detect weights that code other than the optimizer and the syncs has written."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.engine.lines import Lines, Sample, known_equal, values
+
+ROUTINE = 16
+"""Steps within which a second in-place operation on the weights makes it a part of training, such as a clamp."""
+SUDDEN, ONCE, REPEATED = 0.01, 2.0, 10.0
+"""The sizes of a change, in optimizer steps, above which it is a write: see :class:`Writes`."""
+
+_version = attrgetter("_version")  # autograd's count of in-place operations; torch has no public name for it
+
+
+class Writes:
+    """Looks at the weights between two optimizer steps. Only :meth:`was_written` waits for a device.
+
+    Version counters and addresses show in-place operations and ``p.data = x``. They show neither ``p.data[k] = x`` nor the size of
+    a change, so there is also a sample, :class:`~lightning_dopt.engine.lines.Lines`. Constraints that follow every step are a
+    part of training, and must not count. So a write is
+
+    * after :data:`ROUTINE` steps in which counters and addresses have shown nothing: a single in-place operation on a tensor, or
+      several that change the sample by :data:`SUDDEN` optimizer steps, since they may have put the weights back;
+    * otherwise a change of :data:`ONCE` steps plus that of a round just before it, which is more than a projection undoes;
+    * but only one of :data:`REPEATED` steps, if the change before it was at least half as large.
+
+    Args:
+        parameters: The trained parameters; they may be sharded.
+        optimizers: Their number; the largest of as many last steps is the unit.
+    """
+
+    def __init__(self, parameters: Iterable[Tensor], optimizers: int = 1) -> None:
+        self._parameters: list[Any] = list(parameters)
+        self._sharded = any(hasattr(p, "to_local") for p in self._parameters)
+        self._lines: Lines | None = None
+        self._addresses: list[int] = []
+        self._versions: list[int] = []
+        self._last: Sample | None = None
+        self._steps: deque[tuple[Sample, Sample]] = deque(maxlen=max(1, optimizers))
+        self._round: tuple[Sample, Sample] | None = None
+        self._change: Tensor | None = None
+        self._quiet = ROUTINE - 3  # a constraint begins with the first steps
+        self.written: Tensor | bool = False
+        """Whether there was a write since :meth:`forget`; one boolean on the device, if samples had to be compared."""
+
+    def was_written(self) -> bool:
+        """Return :attr:`written`."""
+        return bool(self.written)
+
+    def forget(self) -> None:
+        """Reset :attr:`written`, once it has been acted on."""
+        self.written = False
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether there are weights to compare with."""
+        return self._last is not None
+
+    def compare(self) -> None:
+        """Look for a write since the last call of this method, of :meth:`stepped` or of :meth:`synced`."""
+        versions, addresses = self._versions, self._addresses
+        before, now = self._take()
+        if before is None:
+            return
+        sudden = False
+        if versions != self._versions or addresses is not self._addresses:
+            sudden, self._quiet = self._quiet >= ROUTINE, 0
+        if sudden and any(new == old + 1 for old, new in zip(versions, self._versions, strict=True)):
+            self.written = True
+        elif not known_equal(now, before):
+            self._judge(_distance(now, before), sudden)
+
+    def _judge(self, change: Tensor, sudden: bool) -> None:
+        step = torch.stack([change.new_zeros(()), *(_distance(*pair) for pair in self._steps)]).max()
+        if sudden:
+            limit = SUDDEN * step
+        else:
+            limit = ONCE * step if self._change is None else (2 * self._change).clamp(ONCE * step, REPEATED * step)
+            limit = limit if self._round is None else limit + _distance(*self._round)
+        assert self._last is not None
+        # A change from NaN is a write; one to NaN is for the checks of the syncs to report.
+        self.written = ~(change <= limit) & values(self._last).isfinite().all() | self.written
+        self._change = torch.where(change > 0, change, 0.0 if self._change is None else self._change)
+
+    def stepped(self) -> None:
+        """Accept the changes of an optimizer step."""
+        before, now = self._take()
+        if before is not None:
+            self._steps.append((before, now))
+        self._round = None
+        self._quiet += 1
+
+    def synced(self) -> None:
+        """Accept the changes of a round."""
+        before, now = self._take()
+        if before is not None:
+            self._round = (before if self._round is None else self._round[0], now)
+
+    def _take(self) -> tuple[Sample | None, Sample]:
+        """Renew the counters and the sample, and return the sample before with the new one."""
+        self._versions = list(map(_version, self._parameters))
+        before, self._last = self._last, self._sample()
+        return before, self._last
+
+    def _sample(self) -> Sample:
+        parts = self._parameters
+        if self._sharded:
+            with torch.no_grad():
+                parts = [p.to_local() if hasattr(p, "to_local") else p for p in parts]
+        addresses = list(map(Tensor.data_ptr, parts))
+        if self._lines is None or addresses != self._addresses:
+            self._lines, self._addresses = Lines(parts), addresses
+        return self._lines.take()
+
+
+def _distance(one: Sample, other: Sample) -> Tensor:
+    return (values(one) - values(other)).abs().max().float()

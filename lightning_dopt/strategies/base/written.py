@@ -1,0 +1,149 @@
+"""Keep the weights that the user's code writes during training, whatever a plan remembers of earlier ones.
+
+A rank that finds a write stops merging rounds into its weights, and sends no change. It tells the others in the next agreement
+between two steps. Then all drop the messages in flight, and the next round of each sync is a plain average, from which anchors,
+outer optimizers and error memories start again.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Literal
+
+import torch
+from torch.optim import Optimizer
+
+from lightning_dopt import _later
+from lightning_dopt.engine import Engine
+from lightning_dopt.engine.writes import Writes
+from lightning_dopt.lightning import rank_zero_info
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+
+OnWrite = Literal["agree", "warn", "note"]
+"""Ranks agree on a write between two steps; they cannot; or the strategy has a protocol of its own and only asks."""
+
+
+class WrittenWeights(Writes):
+    """Finds and follows writes for one engine. It does nothing under plans that remember no weights.
+
+    Args:
+        engine: The engine.
+        index: Its optimizers and their parameters.
+        on_write: What follows a write.
+        whole_steps: Whether nothing but the user's code changes the weights during the forward and backward pass.
+    """
+
+    def __init__(self, engine: Engine, index: OptimizerIndex, on_write: OnWrite, whole_steps: bool) -> None:
+        super().__init__([index.trainable[name] for name in engine.parameters], len(index.optimizers))
+        self.engine, self.on_write = engine, on_write
+        remembers = any(runner.remembers for runner in engine.runners)
+        soon = engine.together or engine.world.leave_out is not None
+        self._holds = remembers and on_write == "agree" and soon
+        self._spoiler = next((repr(c) for c in engine.plan.corrections if "parameters" in c.slots), None)
+        if self._spoiler is None and remembers and not self._holds:
+            self._spoiler = "a plan in which ranks do not wait for each other"
+        self.active = on_write == "note" or remembers or self._spoiler is not None
+        """Whether the weights are watched."""
+        alone = not engine.corrections and all(runner.sync.apply.order == "atc" for runner in engine.runners)
+        self._after_backward = whole_steps and alone and all(map(updates_last, index.optimizers))
+        self._in_step = self._told = False
+
+    # ------------------------------------------------------------------ a step
+
+    def before_forward(self) -> None:
+        """Look for writes now, unless that can wait until the optimizer's update."""
+        if not self.active:
+            return
+        if not self.has_begun and any(lane.holds for runner in self.engine.runners for lane in runner.lanes):
+            self.write()  # the run was saved between a write and the agreement on it
+        if not self._after_backward:
+            self._begin_step()
+            if not self.engine.begun:
+                self.hold()
+        elif not self.has_begun and not self.engine.step:
+            self.synced()
+
+    def before_update(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return the closure for an optimizer's step. If possible it looks for writes, including those of the forward pass."""
+        if not (self.active and self._after_backward):
+            self._begin_step()
+            return closure
+
+        def closure_and_look() -> Any:
+            loss = closure()
+            self._begin_step()
+            return loss
+
+        return closure_and_look
+
+    def _begin_step(self) -> None:
+        self.compare()
+        self._in_step = True
+
+    def compare(self) -> None:
+        """See :meth:`Writes.compare`; within a step, it does nothing."""
+        if not self.active or self._in_step:
+            return
+        super().compare()
+        if self._spoiler is not None and self.on_write != "note":
+            self.warn(self._spoiler, "load them before fit, or use DiLoCoStrategy")
+
+    def stepped(self) -> None:
+        """See :meth:`Writes.stepped`."""
+        self._in_step = False
+        if self.active:
+            super().stepped()
+
+    def synced(self) -> None:
+        """See :meth:`Writes.synced`."""
+        if self.active:
+            super().synced()
+
+    # ------------------------------------------------------------------ after a write
+
+    def write(self) -> None:
+        """Note a write that was found in another way."""
+        if self.active:
+            self.written = True
+
+    def hold(self) -> None:
+        """Keep written weights out of all rounds until :meth:`restart`. Call it before syncs run; it waits for the device."""
+        if not (self._holds and self.was_written()):
+            return
+        if self.engine.world.size == 1:
+            self.restart()
+            return
+        for runner in self.engine.runners:
+            for lane in runner.lanes:
+                lane.holds = runner.remembers
+
+    def restart(self) -> None:
+        """Let the plan forget earlier weights. Call it on all ranks at the same step."""
+        self.engine.run(self.engine.restart())
+        self.forget()
+        if self._holds and not self._told:
+            self._told = True
+            rank_zero_info(
+                f"step {self.engine.step}: weights were written outside the optimizer. After each such write, one round is an "
+                "uncompressed average, and outer momentum starts again"
+            )
+
+    def warn(self, spoiler: str, advice: str) -> None:
+        """Warn once if this rank has found a write. It does not wait for the device."""
+        if self.written is not False and not self._told:
+            _later.read(torch.as_tensor(self.written), partial(self._warn, self.engine.step, spoiler, advice))
+
+    def _warn(self, step: int, spoiler: str, advice: str, written: list[float]) -> None:
+        if written[0] and not self._told:
+            self._told = True
+            warnings.warn(
+                f"step {step}: weights were written outside the optimizer, and {spoiler} mixes them with earlier ones; {advice}",
+                stacklevel=1,
+            )
+
+
+def updates_last(optimizer: Optimizer) -> bool:
+    """Whether an optimizer is known to leave the weights alone until its closure has returned; SAM, for one, does not."""
+    return type(optimizer).__module__.startswith(("torch.optim", "lightning_dopt.optim"))
