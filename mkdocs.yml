@@ -187,9 +187,14 @@ nav:
       - Recipes: reference/recipes.md
       - Files and limits: reference/files.md
       - Metrics: reference/metrics.md
+      - Codecs: reference/codecs.md
       - Topologies: reference/topologies.md
+      - Corrections: reference/corrections.md
+      - Ranks and CR-Net: reference/lowrank.md
+      - Engines without Lightning: reference/engines.md
       - Refused combinations: reference/refusals.md
       - Compatibility with DDP: reference/works_as_with_ddp.md
+      - Earlier names: reference/earlier_names.md
       - Coming from other libraries: reference/coming_from.md
   - Measurements:
       - measurements/index.md

@@ -1,7 +1,7 @@
 """What differential privacy costs: ``python -m benchmarks.privacy``.
 
 Two ranks share 1,437 of scikit-learn's digits, and train a network with 64 hidden units for 150 steps. The noise follows from
-epsilon. Stores the accuracy on the validation digits and the bytes sent by each rank, and what the figures of 0f58a2f were worth.
+epsilon. Stores the accuracy on the validation digits and the bytes sent by each rank, and what the figures before 0.1.0 were worth.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def accuracies(seeds: int) -> dict[str, Any]:
 
 
 def with_known_draws(samples: int, batch: int, steps: int, noise: float, delta: float) -> list[str]:
-    """Epsilon as 0f58a2f logged it, and for the median and the most used sample of the batches that its default seed drew."""
+    """Epsilon as it was logged before 0.1.0, and for the median and the most used sample of the batches that its default seed drew."""
     sampler, uses = PoissonSampler(range(samples), batch, seed=0), torch.zeros(samples)
     for step in range(steps):
         epoch, index = divmod(step, len(sampler) // batch)

@@ -3,6 +3,13 @@
 "Sequential Gradient Coding for Straggler Mitigation" (Krishnan, Ebrahimi, Khisti, ICLR 2023). Job t is one gradient; it begins
 in round t and is due ``delay`` rounds later. Several models train in turns, so that no gradient is stale. Ranks are simulated in
 one process, with real gradients and a virtual clock.
+
+Sequential codes tolerate at most ``l`` late ranks in any ``W`` rounds, each within ``B`` rounds in a row; outside this pattern
+a round waits for all. Messages take no time. The share of the data on each of ``n`` ranks, and the delay in rounds::
+
+    plain, s late ranks    (s + 1) / n                                         0
+    selective repeat       the same with s = ceil(B l / (W - 1 + B))           B
+    multiplexed            (l + 1) (W - 1 + B) / (n (B + (W - 1) (l + 1)))     W - 2 + B
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 "GIFD: A Generative Gradient Inversion Method with Feature Domain Optimization" (arXiv 2308.04699). The decoder of a small
 autoencoder stands in for the paper's GANs. It has not seen the attacked digits. The table has PSNR in dB; higher is closer.
+
+The decoder is not told the labels.
 """
 
 from __future__ import annotations

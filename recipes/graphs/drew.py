@@ -7,6 +7,8 @@ Layer ``t`` adds messages from all distances ``k <= t + 1``, each with its own w
 ``A_k`` is the normalized adjacency of the pairs at distance exactly ``k``. The delay lies within one model and saves no bytes.
 
 Source: Gutteridge, Dong, Bronstein and Di Giovanni, "DRew: Dynamically Rewired Message Passing with Delay", arXiv 2305.08018.
+
+The weights grow with the square of the depth, and the pairs up to the square of the nodes: use it on small graphs.
 """
 
 from __future__ import annotations

@@ -39,6 +39,10 @@ class GNNPipe(NodeClassifier):
     share their weights for validation, for checkpoints and at the end. Validation is exact, and each rank computes all of it.
     A resumed run computes the stored embeddings again from its weights.
 
+    Every rank holds the whole graph and all weights; activations are divided. Mixed precision is refused. With ``r`` remote
+    copies per node, a step sends ``r * layers`` vectors per node if split by nodes, ``2 * (ranks - 1)`` if split by layers, and as
+    many gradients. The ledger counts them as ``embeddings`` and ``gradients``, and also has ``start`` and ``weights``.
+
     Args:
         net: The network.
         lr: Adam's learning rate.

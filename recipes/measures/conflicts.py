@@ -2,6 +2,8 @@
 
 "Proactive Gradient Conflict Mitigation in Multi-Task Learning: A Sparse Training Perspective" (arXiv 2411.18615). Two
 overlaid digits stand in for the paper's tasks, and the encoder of a small autoencoder for its pretrained network.
+
+Unlike in the paper the heads are masked, too.
 """
 
 from __future__ import annotations

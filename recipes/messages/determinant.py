@@ -2,6 +2,8 @@
 
 Optimistic least-squares value iteration with asynchronous communication: Min et al., arXiv 2305.06446. The task is a chain with
 one-hot features, which is a linear decision process. Nothing is trained by gradients, so there is no LightningModule.
+
+The width of the confidence bound is tuned.
 """
 
 from __future__ import annotations

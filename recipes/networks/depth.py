@@ -2,6 +2,8 @@
 
 "Towards Training Without Depth Limits: Batch Normalization Without Gradient Explosion" (arXiv 2310.02012): with orthogonal
 weights, linear layers keep gradients bounded at any depth. Activations must become more linear from layer to layer.
+
+Layer ``l`` has ``tanh(x / l)``. Unlike in the paper, batches have half the width, and evaluation uses its own batch's statistics.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 "Critical Points and Convergence Analysis of Generative Deep Linear Networks Trained with Bures-Wasserstein Loss"
 (arXiv 2303.03027): the best generator of rank k keeps the k largest eigenvalues of the covariance, and its loss is the sum of
 the others, here 3.5. The table has the loss above that.
+
+One term of the loss is estimated from samples, so that ranks differ.
 """
 
 from __future__ import annotations

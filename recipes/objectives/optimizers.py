@@ -2,6 +2,8 @@
 
 The optimizers of "An overview of gradient descent optimization algorithms" (arXiv 1609.04747), from ``torch.optim``. The
 table has the test loss of a small network on digits. Each rank keeps its own optimizer state.
+
+In torch's forms ``eps`` stands behind the root in Adagrad and RMSprop, and Nadam corrects the bias one step ahead.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The tables of the page "Upgrading", made from the table of earlier names."""
+"""The tables of the page "Earlier names", made from the table of earlier names."""
 
 import re
 from pathlib import Path
 
 from lightning_dopt._earlier import table
 
-PAGE = Path(__file__).parents[2] / "docs" / "guides" / "upgrading.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "earlier_names.md"
 MARK = "<!-- Written by `python -m tests.releases upgrading` from here on. -->\n"
 
 
