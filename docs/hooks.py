@@ -16,6 +16,7 @@ from unittest import mock
 TABLE = "<!-- the table of all topologies -->"
 PICTURES = "<!-- the pictures of all topologies -->"
 COMMANDS = "<!-- the help of all commands -->"
+STRATEGIES = "<!-- the table of strategies -->"
 FOLDER = "pictures"
 WITH_METHODS = ("plan", "engine", "simulate", "forecast", "comm", "zeroth_order")
 """Modules with classes that users call methods of; of others the arguments are enough."""
@@ -37,6 +38,8 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     """Make ``python no-run`` an ordinary Python block (Python-Markdown knows fences with one word only); fill markers."""
     if TABLE in markdown or PICTURES in markdown:
         markdown = filled(markdown)
+    if STRATEGIES in markdown:
+        markdown = markdown.replace(STRATEGIES, strategies())
     if COMMANDS in markdown:
         markdown = markdown.replace(COMMANDS, commands())
     markdown = re.sub(r"^::: (\S+)$", lambda line: reference(line[1]), markdown, flags=re.MULTILINE)
@@ -53,12 +56,19 @@ def on_page_content(html: str, **_: object) -> str:
     )
 
 
+def strategies() -> str:
+    """The README's table of strategies, with links from a folder of the manual."""
+    lines = (Path(__file__).parent.parent / "README.md").read_text(encoding="utf-8").splitlines()
+    start = next(k for k, line in enumerate(lines) if line.startswith("| situation |"))
+    return "\n".join(lines[start : lines.index("", start)]).replace("](docs/", "](../")
+
+
 def commands() -> str:
     """The overview of ``dopt``, and a section with the help of each command that is not Lightning's."""
     import lightning_dopt_command as dopt
 
     sections = [f"## Commands\n\n```text\n{dopt.HELP}\n```"]
-    for name in sorted(set(dopt.COMMANDS) - {*dopt.LIGHTNING, "list"}):
+    for name in sorted(set(dopt.COMMANDS) - set(dopt.LIGHTNING)):
         printed = io.StringIO()
         with mock.patch.dict(os.environ, COLUMNS="110"), contextlib.redirect_stdout(printed):
             try:

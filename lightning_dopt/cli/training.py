@@ -90,6 +90,7 @@ class DoptCLI(LightningCLI):
         if missing and config.trainer.num_nodes == 1:
             raise missing
         _check_strategy(config.trainer.strategy)
+        _follow_torchrun(config.trainer)
         try:
             super().instantiate_classes()
         except (ValueError, TypeError, ImportError, OSError, RuntimeError, MisconfigurationException) as error:
@@ -138,6 +139,19 @@ def _check_strategy(strategy: object) -> None:
     raise BadInputError(f"unknown strategy {strategy!r}: {known}, or a class path with arguments")
 
 
+def _follow_torchrun(trainer: Namespace) -> None:
+    """Take ``devices`` and ``num_nodes`` from torchrun where they have their defaults. Lightning refuses a mismatch."""
+    sizes = [os.environ.get(name, "") for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE")]
+    alone = trainer.strategy == "auto" or "elastic" in str(trainer.strategy).lower()  # each process may be its own run
+    if "TORCHELASTIC_RUN_ID" not in os.environ or alone or not all(map(str.isdecimal, sizes)):
+        return
+    world, local = map(int, sizes)
+    if trainer.devices == "auto" and trainer.num_nodes in (1, world // local):
+        trainer.devices = local
+    if trainer.num_nodes == 1 and str(trainer.devices) == str(local):
+        trainer.num_nodes = world // local
+
+
 def train(arguments: Sequence[str] | None) -> None:
     """Run ``dopt fit`` or another command of Lightning; ``None`` reads the command line, which processes of other ranks repeat."""
     try:
@@ -162,6 +176,8 @@ def _is_refusal(error: Exception) -> bool:
     if isinstance(error, FileError):
         return True
     where = traceback.extract_tb(error.__traceback__)[-1]
+    if where.name == "validate_settings":  # Lightning's check of devices and nodes against the launcher's
+        return True
     folders = Path(where.filename).parents
     if _STRATEGIES.parent / "privacy" in folders and (where.line or "").startswith("raise "):
         return True

@@ -17,9 +17,10 @@ _CALLBACKS = {
     "LeakageAudit",
     "LowRank",
     "Mergeability",
+    "Progress",
     "RestartPoints",
 }
-"""Those of :mod:`lightning_dopt.callbacks` that use only private gradients, weights, times and validation."""
+"""Those of :mod:`lightning_dopt.callbacks` that use only private gradients, weights, times and validation, or only print."""
 _TUNERS = {"LearningRateFinder", "BatchSizeFinder"}
 
 

@@ -15,10 +15,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from jsonargparse import Namespace
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_dopt import cli
 from lightning_dopt.callbacks import Progress, progress
+from lightning_dopt.cli import training
 from lightning_dopt.report import runs
 from tests.support.forked import Forked, run
 from tests.support.trainer_tools import trainer
@@ -112,6 +114,50 @@ def test_a_stopped_run_prints_the_command_that_finishes_it(do, status, how, save
         assert logged("time/elapsed_s", 1)[0] > logged("time/elapsed_s")[-1]
         assert len(whole.val.against(whole.seconds)) == 3
         assert not [note for note in whole.notes if "not logged" in note]
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize(
+    ("strategy", "sent"),
+    [
+        ("ddp", "~1.06 kB"),  # 4 steps of 66 floats
+        *((name, r"[\d.]+ k?B") for name in ("diloco_notebook", "sharded", "async_gossip", "zeroth_order", "planned")),
+    ],
+)
+def test_each_kind_of_strategy_ends_with_its_bytes(strategy, sent, tmp_path):
+    options = f"--trainer.devices 2 --trainer.strategy {strategy} --trainer.max_epochs 1"
+    text = run([*DOPT, *shlex.split(f"{FIT} {options}")], tmp_path)
+    head, rows = last_lines(text)
+    assert "step 4/4 | train/loss" in text
+    assert head.startswith("Finished at step 4")
+    assert re.fullmatch(f"{sent} by rank 0", rows["sent"])
+    assert Path(rows["checkpoint"]).exists()
+
+
+@pytest.mark.parametrize(
+    ("strategy", "given", "taken"),
+    [("slow_link", ("auto", 1), (4, 2)), ("ddp", (4, 1), (4, 2)), ("ddp", (2, 1), (2, 1)), ("auto", (4, 1), (4, 1))],
+)
+def test_devices_and_nodes_follow_torchrun(strategy, given, taken, monkeypatch):
+    for name, value in {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}.items():
+        monkeypatch.setenv(name, value)
+    config = Namespace(strategy=strategy, devices=given[0], num_nodes=given[1])
+    training._follow_torchrun(config)
+    assert (config.devices, config.num_nodes) == taken
+
+
+def test_a_mismatch_with_torchrun_is_one_line(tmp_path):
+    launcher = {
+        "TORCHELASTIC_RUN_ID": "none",
+        "WORLD_SIZE": "2",
+        "LOCAL_WORLD_SIZE": "2",
+        "RANK": "0",
+        "LOCAL_RANK": "0",
+    }
+    words = shlex.split(f"{FIT} --trainer.strategy local_sgd --trainer.devices 3")
+    with open("log", "w") as out:
+        assert Forked([*DOPT, *words], os.environ | launcher, tmp_path, out, out).wait(60) == 2
+    assert Path("log").read_text().splitlines()[-1].startswith("dopt fit: You set `devices=3`")
 
 
 @pytest.mark.parametrize(

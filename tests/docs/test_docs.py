@@ -41,6 +41,7 @@ PAGES = sorted(DOCS.rglob("*.md"))
 README = ROOT / "README.md"
 SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+COMMIT = re.compile(r"\b(?=\d*[a-f]\d*[a-f])(?=[a-f]*\d[a-f]*\d)[0-9a-f]{7}\b")
 STARTS = re.compile(r"\.fit\(|init_process_group\(|ProcessGroupWorld\(")
 
 
@@ -158,13 +159,15 @@ def test_old_addresses_lead_to_pages() -> None:
         assert DOCS / new in PAGES
 
 
-def test_the_readme_advises_what_the_guide_does() -> None:
-    def situations(page: Path) -> str:
-        table = page.read_text().split("<!-- situations -->")[1].split("<!-- end -->")[0]
-        return re.sub(r"\]\(([^)#]+)", lambda link: f"]({(page.parent / link[1]).resolve()}", table)
+def test_the_site_shows_the_table_of_strategies_of_the_readme() -> None:
+    assert hooks.strategies() in hooks.on_page_markdown((DOCS / "guides" / "choose.md").read_text())
+    names = re.findall(r'`"(\w+)"`', hooks.strategies())
+    assert names[0] == "slow_link"
+    assert set(names) <= set(StrategyRegistry.available_strategies())
 
-    assert situations(README) == situations(DOCS / "guides" / "choose.md")
-    assert set(re.findall(r'`"(\w+)"`', situations(README))) <= set(StrategyRegistry.available_strategies())
+
+def test_users_meet_no_commit_as_a_version() -> None:
+    assert not [short(page) for page in [*PAGES, *ROOT.glob("*.md")] if COMMIT.search(page.read_text())]
 
 
 @pytest.mark.parametrize("page", sorted(DOCS.glob("guides/*.md")), ids=short)
@@ -237,7 +240,7 @@ def test_every_public_package_is_in_the_reference() -> None:
 
 def test_the_reference_has_the_help_of_every_command() -> None:
     page = hooks.on_page_markdown((DOCS / "reference" / "command_line.md").read_text())
-    for name in set(lightning_dopt_command.COMMANDS) - {*lightning_dopt_command.LIGHTNING, "list"}:
+    for name in set(lightning_dopt_command.COMMANDS) - set(lightning_dopt_command.LIGHTNING):
         assert f"usage: dopt {name}" in page.split(f"## `dopt {name}`")[1].split("\n## ")[0]
 
 

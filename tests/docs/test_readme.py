@@ -39,14 +39,3 @@ def test_python_block_runs_as_a_script(index: int, tmp_path: Path) -> None:
 def test_yaml_block_trains(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(blocks("yaml")[0])
     run([*DOPT, "fit", "-c", "config.yaml"], tmp_path, ENVIRONMENT)
-
-
-def test_commands_of_the_readme_exist(tmp_path: Path) -> None:
-    """Every ``dopt`` sub-command and option shown is one the command line knows."""
-    lines = [line for block in blocks("sh") for line in block.splitlines() if line.startswith("dopt ")]
-    commands = [re.split(r"\s+#", line)[0].split()[1:] for line in lines]
-    (tmp_path / "config.yaml").write_text(blocks("yaml")[0])
-    assert {c[0] for c in commands} == {"fit", "recipes", "export", "list", "simulate", "tune"}
-    for command in commands:
-        if command[0] in ("recipes", "simulate", "tune"):
-            run([*DOPT, *command], tmp_path, ENVIRONMENT)

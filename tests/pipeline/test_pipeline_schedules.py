@@ -207,7 +207,7 @@ def test_by_name() -> None:
 
 
 def test_pictures_of_the_documentation() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "methods" / "pipeline.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "engines.md").read_text()
     ((name, ranks, count, picture),) = re.findall(
         r"timeline\(pipeline\.(\w+)\((\d), (\d)\)\)\)\n```\n\n```text\n(.*?)\n```", page, re.DOTALL
     )
