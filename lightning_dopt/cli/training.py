@@ -57,6 +57,8 @@ class LightningParser(OneLine, LightningArgumentParser):
 class DoptCLI(LightningCLI):
     """Lightning's command line that reports bad input without a traceback, and says how far a fit is and how it has ended."""
 
+    _reports = True
+    """Whether a fit is a run, with progress and last lines."""
     _words: Sequence[str] = ()
     """The arguments as they were typed; none if they were given as a mapping."""
 
@@ -100,7 +102,7 @@ class DoptCLI(LightningCLI):
 
     def instantiate_trainer(self, **kwargs: Any) -> Trainer:
         """See ``LightningCLI``; a fit gets :class:`Progress`, unless the user has chosen a progress bar or none."""
-        if self.subcommand != "fit":
+        if self.subcommand != "fit" or not self._reports:
             return super().instantiate_trainer(**kwargs)
         own_bar = any(isinstance(callback, ProgressBar) for callback in self._given_callbacks())
         trainer: Any = super().instantiate_trainer(**kwargs)
@@ -116,6 +118,9 @@ class DoptCLI(LightningCLI):
     def fit(self, **kwargs: Any) -> None:
         """Train, log the time, and end with lines that say how the run has ended."""
         trainer: Any = self.trainer
+        if not self._reports:
+            trainer.fit(**kwargs)
+            return
         hide_hints_about(self.model)
         log = RunLog()
         command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None

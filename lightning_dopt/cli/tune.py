@@ -101,6 +101,8 @@ def _measured(arguments: Sequence[str]) -> str:
 class _Tune(DoptCLI):
     """``dopt fit`` that ends after a few steps."""
 
+    _reports = False
+
     def add_arguments_to_parser(self, parser: Any) -> None:
         """Add the numbers that need not be measured."""
         _add_options(parser)

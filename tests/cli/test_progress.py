@@ -146,6 +146,12 @@ def test_devices_and_nodes_follow_torchrun(strategy, given, taken, monkeypatch):
     assert (config.devices, config.num_nodes) == taken
 
 
+def test_tuning_is_no_run(tmp_path):
+    text = run([*DOPT, "tune", *shlex.split(f"{FIT} --trainer.devices 2 --trainer.max_epochs 9")[1:]], tmp_path)
+    assert "planned.yaml" in text
+    assert not re.search("^(Finished|Stopped|Nothing)", text, re.MULTILINE)
+
+
 def test_a_mismatch_with_torchrun_is_one_line(tmp_path):
     launcher = {
         "TORCHELASTIC_RUN_ID": "none",
