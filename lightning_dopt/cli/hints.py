@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from lightning_dopt.lightning import pytorch  # type: ignore[attr-defined]
@@ -36,10 +37,14 @@ def without_hints() -> Iterator[None]:
         logger.removeFilter(_is_news)
 
 
-def hide_hints_about(module: object) -> None:
-    """Also leave out the advice about loaders and folders, if the module is one of the recipes."""
-    if type(module).__module__.startswith(("lightning_dopt.recipes.", "recipes.")):
-        _ignore(_OF_RECIPES)
+def hide_hints_about(module: object, words: Sequence[str]) -> None:
+    """Also leave out the advice against a recipe's own choices, if the module is of one. ``words`` are the command line."""
+    if not type(module).__module__.startswith(("lightning_dopt.recipes.", "recipes.")):
+        return
+    _ignore(_OF_RECIPES)
+    wants_ranks = "MASTER_ADDR" in os.environ or any(word.startswith("--trainer.strategy") for word in words)
+    if not wants_ranks:
+        _ignore(("there is one rank, so nothing will be exchanged",))
 
 
 def _is_news(record: logging.LogRecord) -> bool:

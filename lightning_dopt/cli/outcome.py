@@ -72,8 +72,8 @@ class Outcome(Callback):
             self._saved = _Saved(str(trainer.ckpt_path), step)
         next_steps = {"export": self._export(trainer)}
         if not trainer.should_stop or step == last_step(trainer):
-            finished = f"Finished at step {step:,}, after {as_clock(self._log.elapsed)}"
-            head = finished if trained else f"Nothing left to train at step {step:,}"
+            finished = f"Finished at step {step}, after {as_clock(self._log.elapsed)}"
+            head = finished if trained else f"Nothing left to train at step {step}"
         elif seconds_allowed(trainer) == 0:  # Lightning counts this time over resumed runs
             head = f"Stopped by max_time {self._position(trainer)}"
             next_steps["resume"] = self._resume(trainer, "--trainer.max_time", "null")
@@ -97,7 +97,7 @@ class Outcome(Callback):
 
     def _position(self, trainer: Any) -> str:
         end = last_step(trainer)
-        return f"at step {trainer.global_step:,}{f' of {end:,}' if end else ''}, after {as_clock(self._log.elapsed)}"
+        return f"at step {trainer.global_step}{f' of {end}' if end else ''}, after {as_clock(self._log.elapsed)}"
 
     def _print(self, trainer: Any, head: str, next_steps: dict[str, str]) -> None:
         self._told = True
@@ -164,7 +164,7 @@ def _url(trainer: Any) -> str | None:
 
 
 def _unless_now(trainer: Any, step: int | None) -> str:
-    return "" if step in (None, trainer.global_step) else f" (of step {step:,})"
+    return "" if step in (None, trainer.global_step) else f" (of step {step})"
 
 
 def _short(path: str) -> str:

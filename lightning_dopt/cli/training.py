@@ -121,7 +121,7 @@ class DoptCLI(LightningCLI):
         if not self._reports:
             trainer.fit(**kwargs)
             return
-        hide_hints_about(self.model)
+        hide_hints_about(self.model, self._words)
         log = RunLog()
         command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None
         outcome = Outcome(log, command, kwargs.get("ckpt_path"))

@@ -11,6 +11,7 @@ import struct
 import sys
 import termios
 import threading
+import warnings
 from pathlib import Path
 
 import pytest
@@ -146,8 +147,19 @@ def test_devices_and_nodes_follow_torchrun(strategy, given, taken, monkeypatch):
     assert (config.devices, config.num_nodes) == taken
 
 
+@pytest.mark.parametrize("chosen", ["", "--trainer.strategy local_sgd"])
+def test_a_first_run_of_a_recipe_on_one_rank_has_no_advice(chosen, monkeypatch):
+    pytest.importorskip("sklearn")
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        cli.main(shlex.split(f"fit -c vision/diloco --trainer.devices 1 --trainer.max_steps 2 {chosen}"))
+    assert any("there is one rank" in str(warning.message) for warning in caught) == bool(chosen)
+
+
 def test_tuning_is_no_run(tmp_path):
-    text = run([*DOPT, "tune", *shlex.split(f"{FIT} --trainer.devices 2 --trainer.max_epochs 9")[1:]], tmp_path)
+    Path("run.yaml").write_text(f"model: {__name__}.Task\ntrainer: {{accelerator: cpu, devices: 2, max_steps: 40}}")
+    text = run([*DOPT, "tune", "-c", "run.yaml"], tmp_path)
     assert "planned.yaml" in text
     assert not re.search("^(Finished|Stopped|Nothing)", text, re.MULTILINE)
 
