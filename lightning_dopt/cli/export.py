@@ -12,15 +12,22 @@ from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import yaml_text
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
+from lightning_dopt.sites.credentials import OPTIONS_HELP, parse_options
 
 
 def export(words: Sequence[str]) -> str:
     """Run ``dopt export``."""
     given = _parser().parse_args(list(words))
     start = partial(_module, given.config) if given.config else None
+    options = parse_options(given.store_options)
     try:
         return export_checkpoint(
-            given.checkpoint, given.folder, overwrite=given.overwrite, trust=given.trust, start=start
+            given.checkpoint,
+            given.folder,
+            overwrite=given.overwrite,
+            trust=given.trust,
+            start=start,
+            store_options=options,
         )
     except ModuleNotFoundError as error:
         raise ImportError(f"needs {error.name}: pip install transformers peft safetensors timm") from error
@@ -49,5 +56,8 @@ def _parser() -> OneLine:
     parser.add_argument("folder", help="where to write the model")
     parser.add_argument("--overwrite", action="store_true", help="replace a model in the folder; other files stay")
     parser.add_argument("--trust", action="store_true", help="also load a checkpoint with objects that may run code")
-    parser.add_argument("-c", "--config", help="the run's config.yaml, for checkpoints with updates instead of weights")
+    parser.add_argument(
+        "-c", "--config", help="the run's config.yaml, if the weights that it began with are not stored"
+    )
+    parser.add_argument("--store_options", help=OPTIONS_HELP)
     return parser

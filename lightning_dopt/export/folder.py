@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from lightning_dopt.sites.status import NoRunError
 from lightning_dopt.strategies.resume import addresses, shard_folders
 from lightning_dopt.strategies.resume.rank_files import UNFINISHED
 
-_RUN_STEP = "lightning_dopt.run_step"
+_BEHIND = "lightning_dopt.behind"
 
 _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
@@ -34,6 +34,7 @@ def export_checkpoint(
     overwrite: bool = False,
     trust: bool = False,
     start: Callable[[], nn.Module] | None = None,
+    store_options: Mapping[str, Any] | None = None,
 ) -> str:
     """Write the mean model of a checkpoint, as ``dopt export`` does.
 
@@ -43,7 +44,9 @@ def export_checkpoint(
         folder: A local folder; it is created.
         overwrite: Replace a model in the folder. Other files always stay.
         trust: Also load a checkpoint with objects that may run code.
-        start: For ``ZerothOrderStrategy(save="updates")``: creates the module with the weights that the run began with.
+        start: Creates the module with the weights that the run began with: for ``ZerothOrderStrategy(save="updates")``, and
+            for a run of sites whose store lacks the pretrained weights.
+        store_options: For a run of sites, as in :class:`~lightning_dopt.SiteStrategy`.
 
     Returns:
         A line that says what was written and how to load it.
@@ -59,7 +62,7 @@ def export_checkpoint(
         raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
     old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
     _refuse_files(target, old, overwrite)
-    saved = _read(os.path.expanduser(checkpoint), trust, start)
+    saved = _read(os.path.expanduser(checkpoint), trust, start, store_options)
     if not saved["state_dict"]:
         raise ValueError(f"{checkpoint} holds no weights")
     target.mkdir(parents=True, exist_ok=True)
@@ -76,26 +79,31 @@ def export_checkpoint(
     step = f" of step {saved['global_step']}" if "global_step" in saved else ""
     if UNFINISHED in saved:
         step += f" (its run had not finished: saved at {saved[UNFINISHED]})"
-    if saved.get(_RUN_STEP, 0) > saved.get("global_step", 0):
-        step += f", the newest snapshot of a run at step {saved[_RUN_STEP]} (`dopt stop` or its end writes a new one)"
+    step += saved.get(_BEHIND, "")
     return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
 
 
-def _read(path: str, trust: bool, start: Callable[[], nn.Module] | None) -> dict[str, Any]:
+def _read(
+    path: str, trust: bool, start: Callable[[], nn.Module] | None, options: Mapping[str, Any] | None
+) -> dict[str, Any]:
     """Read a checkpoint, or the model of a run of sites in the same form."""
     if not may_be_run(path):
         if "://" in path and not path.startswith(("http://", "https://")):  # a save may have failed halfway
             path = addresses.surviving(shard_folders.surviving(path))
         return mean_checkpoint(path, trust, start)
     try:
-        model = read_model(path)
+        model = read_model(path, options, start)
     except (NoRunError, ImportError, TimeoutError) as error:  # in a bucket it may be a checkpoint, which fsspec reads
         try:
             return mean_checkpoint(path, trust, start)
         except (ImportError, OSError):
             raise error from None
     about = {} if model["about"] is None else {formats.KEY: model["about"]}
-    return {"state_dict": model["state_dict"], "global_step": model["step"], _RUN_STEP: model["run_step"], **about}
+    if model["end"] is not None and model["run_step"] < model["end"]:
+        about[UNFINISHED] = f"step {model['step']} of {model['end']}"
+    if model["run_step"] > model["step"]:
+        about[_BEHIND] = f", although the run is at step {model['run_step']} ({model['problem']})"
+    return {"state_dict": model["state_dict"], "global_step": model["step"], **about}
 
 
 def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:

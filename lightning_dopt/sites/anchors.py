@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch import Tensor
 
 from lightning_dopt.compress.memory import as_compressor
-from lightning_dopt.sites import trees
+from lightning_dopt.sites import pretrained, trees
 from lightning_dopt.sites.client import DamagedError
 from lightning_dopt.sites.layout import Fragment, Piece
 from lightning_dopt.sites.log import Offer, Record
+from lightning_dopt.sites.pretrained import Lookup
 
 FINGERPRINT = 256
 """Values of a fragment that sites compare."""
@@ -44,22 +45,27 @@ class Anchor:
         outer = self.fragment.sync.outer
         return outer.build(self._views) if outer is not None else None
 
-    def signal(self, live: Tensor, written: bool) -> Tensor:
-        """Return what is sent: ``anchor - live``, or the values of written weights and of buffers.
+    def signal(self, piece: Piece, live: Tensor, written: bool) -> Tensor:
+        """Return what is sent: ``anchor - live``, or the values of written weights and of buffers; for one piece.
 
         A late change of running statistics would be added to statistics that have moved as far already. Buffers are sent
         without infinities that they have always had, as in masks.
         """
+        own, anchor = live[piece.start : piece.stop], self.values[piece.start : piece.stop]
         if self.fragment.buffers:
-            return live.where(self.values.isfinite(), 0.0)
-        return live if written else self.values - live
+            return own.where(anchor.isfinite(), 0.0)
+        return own if written else anchor - own
 
-    def encode(self, signal: Tensor, offer: Offer, site: int) -> tuple[dict[int, Tensor], float]:
+    def is_finite(self, live: Tensor, written: bool) -> bool:
+        """Return whether all that would be sent is finite."""
+        return all(math.isfinite(float(self.signal(piece, live, written).sum())) for piece in self.fragment.pieces)
+
+    def encode(self, live: Tensor, offer: Offer, site: int) -> tuple[dict[int, Tensor], float]:
         """Return the messages of an offer by piece, and the squared norm of what they decode to. Updates error feedback."""
         messages, square = {}, 0.0
         memory = None if offer.written else self._memory
         for piece in (piece.of(offer) for piece in self.fragment.pieces):
-            values = signal[piece.start : piece.stop]
+            values = self.signal(piece, live, offer.written)
             state = {name: residual[piece.start : piece.stop] for name, residual in self.residuals.items()}
             if memory is not None:
                 values = memory.load(values, state)
@@ -99,14 +105,31 @@ class Anchor:
         """Return some values, the same ones at all sites."""
         return [float(f"{value:.8g}") for value in self.values[self._places].nan_to_num().tolist()]
 
-    def shared(self) -> bytes:
-        """Return what a snapshot holds of it."""
+    def shared(self, lookup: Lookup = pretrained.nothing) -> dict[str, Any]:
+        """Return what a snapshot holds of it, without copies. Tensors that ``lookup`` has are only referred to."""
         optimizer = self.optimizer.state_dict() if self.optimizer is not None else None
-        return trees.pack({"anchor": self.values, "optimizer": optimizer})
+        views = dict(zip(self.fragment.names, self._views, strict=True))
+        found = {} if self.fragment.buffers else {n: pretrained.reference(v, n, lookup) for n, v in views.items()}
+        references = {name: reference for name, reference in found.items() if reference is not None}
+        if not references:
+            return {"anchor": self.values, "optimizer": optimizer}
+        others = {name: view for name, view in views.items() if name not in references}
+        return {"pretrained": references, "others": others, "optimizer": optimizer}
 
-    def load_shared(self, state: Mapping[str, Any]) -> None:
-        """Continue from the unpacked result of :meth:`shared`."""
-        self.values.copy_(state["anchor"])
+    def load_shared(self, file: IO[bytes], lookup: Lookup) -> None:
+        """Continue from a file with the result of :meth:`shared`.
+
+        Raises:
+            ValueError: it refers to weights that neither the anchor nor ``lookup`` has.
+        """
+        self.optimizer = self._new_optimizer()  # frees the state before another is read
+        state, views = trees.read(file), dict(zip(self.fragment.names, self._views, strict=True))
+        if "anchor" in state:
+            self.values.copy_(state.pop("anchor"))
+        for name, values in state.get("others", {}).items():
+            views[name].copy_(values)
+        for name, stored in state.get("pretrained", {}).items():
+            views[name].copy_(pretrained.resolve(name, stored, (views.get, lookup)))
         if self.optimizer is not None:
             self.optimizer.load_state_dict(state["optimizer"])
 

@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from .stores import EXTRA, RefusedError, Store
+from .stores import EXTRA, NoCreateError, RefusedError, Store
 
 T = TypeVar("T")
 
 READS = 3
 """Reads of an object before it counts as damaged: a transfer may have damaged it, not the store."""
+DELETE_SECONDS = 10.0
+"""Time for which a running site repeats a deletion. It can train without."""
 _LARGE = 1 << 18
 _NONCE = 12
 
@@ -94,6 +96,27 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+class Stopwatch:
+    """Counts the time for which this process is awake, until :meth:`stop`: a gap between two ticks counts as two at most."""
+
+    def __init__(self, tick: float) -> None:
+        self._tick, self._last, self._sum = tick, now(), 0.0
+        self._count()
+
+    @property
+    def seconds(self) -> float:
+        """The time so far."""
+        return self._sum + min(now() - self._last, 2 * self._tick)
+
+    def _count(self) -> None:
+        self._sum, self._last = self.seconds, now()
+        self._timer = asyncio.get_running_loop().call_later(self._tick, self._count)
+
+    def stop(self) -> None:
+        """End the ticks."""
+        self._timer.cancel()
+
+
 async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], at_once: int) -> None:
     """Await a function for all items, a few at a time. The first error cancels the rest."""
     waiting = iter(items)
@@ -125,7 +148,27 @@ class Client:
         self.traffic = Traffic()
         self.jitter = random.Random()
         """Spreads the retries of many sites; the global generator belongs to training."""
+        self.say: Callable[[str], None] = lambda line: None
+        """Called with a line of information."""
         self._warned = -float("inf")
+
+    def establish(self, witness: str) -> None:
+        """Note that the store works and holds the object ``witness``. From now on its refusals are repeated too."""
+        self.store.witness = witness
+
+    def progress(self, what: str, total: int) -> Callable[[int], None]:
+        """Return a function that counts the bytes of a transfer. It says how far that is after ten seconds, then each minute."""
+        began, due, done = now(), 10.0, 0
+
+        def count(nbytes: int) -> None:
+            nonlocal due, done
+            done, seconds = done + nbytes, now() - began
+            if seconds >= due and 0 < done < total:
+                due, rate = seconds + 60.0, done / seconds
+                left = f"{rate * 8e-6:,.1f} Mbit/s, {(total - done) / rate / 60:,.1f} min left"
+                self.say(f"{what}: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB, {left}")
+
+        return count
 
     async def write(self, key: str, content: bytes) -> int:
         """Write an object that no other site writes, and return its length."""
@@ -133,31 +176,48 @@ class Client:
         await self._retried(key, partial(self.store.put, key, data))
         return len(data)
 
-    async def cut_short(self, folder: str, written: Mapping[str, int]) -> list[str]:
-        """Return the keys below a folder that are listed with another length than they were ``written`` with."""
+    async def unsound(self, folder: str, written: Mapping[str, int]) -> list[str]:
+        """Return the keys below a folder that the store lacks, or has with another length than they were ``written`` with."""
         self.traffic.writes += 1
-        listed = await self._retried(folder, partial(self.store.lengths, folder))
-        return [key for key, length in written.items() if listed.get(key, length) != length]
+        listed, found = await self._retried(folder, partial(self.store.lengths, folder)), []
+        for key, length in written.items():
+            if key not in listed:  # listings may lag
+                self.traffic.reads += 1
+                data = await self._retried(key, partial(self.store.get, key))
+                listed[key] = len(data or b"")
+            if listed[key] != length:
+                found.append(key)
+        if found:
+            self._warn_now_and_then(f"the store has cut or dropped {found[0]} without an error; it is written again")
+        return found
 
     async def create(self, key: str, content: bytes) -> bool:
         """Write an object unless it exists; see :meth:`Store.create`."""
         data = await self._outgoing(key, content)
         return await self._retried(key, partial(self.store.create, key, data))
 
-    async def decide(self, key: str, content: bytes) -> bytes:
-        """Propose the content of an object, and return the one that all sites read.
+    async def decide(self, key: str, content: bytes, alone: bool = False) -> bytes:
+        """Propose the content of an object, and return the one that all sites read. ``alone``: no other site writes it.
 
-        The answer to ``create`` is not used: it can be lost, or report this site's own earlier try as another's.
+        The answer to ``create`` does not decide: it can be lost, or report this site's own earlier try as another's.
         """
-        began = now()
-        while now() - began <= self.timeout:
-            await self.create(key, content)
-            found = await self.read_whole(key)
+        slept = 0.0
+        while slept <= self.timeout:
+            owns = alone or await self.create(key, content)
+            if alone:
+                await self.write(key, content)
+            try:
+                found = await (self.read(key) if owns else self.read_whole(key))
+            except DamagedError:  # no site has read it, and no other can create it
+                self._warn_now_and_then(f"the store has damaged {key} without an error; it is written again")
+                await self.write(key, content)
+                found = None
             if found is not None:
                 return found
-            await asyncio.sleep(0.2 + (now() - began) / 2)
+            await asyncio.sleep(pause := min(0.2 + slept / 2, 10.0))
+            slept += pause
         raise TimeoutError(
-            f"{self.store.url}: {key} was written, but cannot be read; mount NFS with lookupcache=positive"
+            f"{self.store.url}: {key} was written, but cannot be read; is the store full? NFS needs lookupcache=positive"
         )
 
     async def read(self, key: str) -> bytes | None:
@@ -178,9 +238,23 @@ class Client:
                 return content
         raise DamagedError(f"{self.store.url}: {key} is damaged")
 
-    async def read_whole(self, key: str) -> bytes | None:
+    async def read_expected(self, key: str) -> bytes | None:
+        """:meth:`read` for an object that should exist: ``None`` only if the store is there, since proxies answer 404 for it."""
+        content, witness = await self.read(key), self.store.witness
+        if content is not None or witness is None:
+            return content
+
+        async def look() -> None:
+            self.traffic.reads += 1
+            if await self.store.get(witness) is None:
+                raise OSError(f"404: not even {witness} is found")
+
+        await self._retried(key, look)
+        return await self.read(key)
+
+    async def read_whole(self, key: str, expected: bool = False) -> bytes | None:
         """:meth:`read` for objects without which no site can continue: a synchronized folder may still be copying it."""
-        return await self._retried(key, partial(self.read, key), only=DamagedError)
+        return await self._retried(key, partial(self.read_expected if expected else self.read, key), only=DamagedError)
 
     async def names(self, folder: str) -> list[str]:
         """List the keys below a folder, sorted and relative to it."""
@@ -189,9 +263,15 @@ class Client:
         return sorted(key[len(folder) + 1 :] for key in keys)
 
     async def delete(self, keys: Sequence[str]) -> None:
-        """Delete objects."""
-        if keys:
-            await self._retried(keys[0], partial(self.store.delete, keys))
+        """Delete objects. Once the store is established, a failure is only a warning."""
+        if not keys:
+            return
+        try:
+            await self._retried(keys[0], partial(self.store.delete, keys), limit=DELETE_SECONDS)
+        except TimeoutError as error:
+            if self.store.witness is None:
+                raise
+            self._warn_now_and_then(f"old objects stay, since they cannot be deleted: {error}")
 
     async def _outgoing(self, key: str, content: bytes) -> bytes:
         wrap = partial(self.envelope.wrap, key, content)
@@ -200,19 +280,36 @@ class Client:
         self.traffic.sent += len(data)
         return data
 
-    async def _retried(self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError] = OSError) -> T:
-        began, pause = now(), 0.05
-        while True:
-            try:
-                return await request()
-            except RefusedError:
-                raise
-            except only as error:
-                waited = now() - began
-                if waited >= self.timeout:
-                    raise TimeoutError(f"{self.store.url}: gave up on {key} after {waited:.0f} s ({error})") from error
-                if waited > 10.0 and now() - self._warned > 60.0:
-                    self._warned = now()
-                    self.warn(f"requests for {key} have failed for {waited:.0f} s, and are repeated ({error})")
-            await asyncio.sleep(pause * (0.5 + self.jitter.random()))
-            pause = min(2 * pause, 10.0)
+    async def _retried(
+        self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError] = OSError, limit: float = float("inf")
+    ) -> T:
+        limit, pause = min(limit, self.timeout), 0.05
+        failing: Stopwatch | None = None
+        try:
+            while True:
+                try:
+                    return await request()
+                except only as error:
+                    at_start = isinstance(error, RefusedError) and self.store.witness is None
+                    if at_start or isinstance(error, NoCreateError):
+                        raise
+                    failing = failing or Stopwatch(min(max(limit / 8, 0.01), 1.0))
+                    waited, why = failing.seconds, str(error).removeprefix(f"{self.store.url}: ")
+                    if waited >= limit:
+                        raise TimeoutError(
+                            f"{self.store.url}: gave up on {key} after {waited:.0f} s ({why})"
+                        ) from error
+                    if waited > 10.0:
+                        self._warn_now_and_then(
+                            f"requests for {key} have failed for {waited:.0f} s, and are repeated ({why})"
+                        )
+                await asyncio.sleep(pause * (0.5 + self.jitter.random()))
+                pause = min(2 * pause, 10.0)
+        finally:
+            if failing is not None:
+                failing.stop()
+
+    def _warn_now_and_then(self, line: str) -> None:
+        if now() - self._warned > 60.0:
+            self._warned = now()
+            self.warn(line)

@@ -6,11 +6,11 @@ import asyncio
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
-from lightning_dopt.sites import anchors, closing, log
+from lightning_dopt.sites import anchors, closing, log, stopping
 from lightning_dopt.sites.client import DamagedError, each, now
 from lightning_dopt.sites.closing import Quorum, Timing
 from lightning_dopt.sites.heartbeats import Heartbeats
@@ -22,6 +22,8 @@ from lightning_dopt.sites.snapshots import DOWNLOADS
 FEW = 8
 """Up to this many sites, all download offers as they appear, so that none has to after the record."""
 OFFERS_AT_ONCE = 32
+RETURN_SECONDS = 30.0
+"""Time for which ``min_sites`` waits for sites that had ended before this one started: they may start again too."""
 
 Messages = dict[tuple[str, int], dict[int, Tensor]]
 """Messages by site and step of their offer, and by piece."""
@@ -34,6 +36,10 @@ class Member(Entry):
     layout: Layout
     start: int
     """The step of the run's first record."""
+    ended_before: set[str] = field(default_factory=set)
+    """The sites that had ended when this one joined, while it still waits for them."""
+    ended: set[int] = field(default_factory=set)
+    """The numbers of those that ``min_sites`` has last not waited for."""
 
     @property
     def site(self) -> str:
@@ -47,7 +53,7 @@ class Member(Entry):
             DamagedError: it is missing or damaged.
         """
         key = at("data", offer.step, offer.site, piece.number)
-        content = await self.client.read(key)
+        content = await self.client.read_expected(key)
         if content is None:
             raise DamagedError(f"{self.client.store.url}: {key} is missing")
         return anchors.message_of(content, piece.of(offer).nbytes)
@@ -134,13 +140,17 @@ class Closer:
             await self._list()
             for site, step in self._candidates() if eager else ():
                 self._check(site, step, whole=True)
-            waits_for = {number: samples for number, samples in self.expected.items() if number not in self._left}
             offered = set(map(number_of, self._offered))
+            if len(offered) < self.options.min_sites and (self.member.ended or now() - began >= timing.turn):
+                quorum.ended = await self._find_ended(offered, now() - began)
+            away = self._left | quorum.ended
+            waits_for = {number: samples for number, samples in self.expected.items() if number not in away}
+            enough = len(offered | quorum.ended) >= self.options.min_sites
             if due == math.inf and await self._may_close(quorum, waits_for, offered):
                 due = now() + turn
-            elif len(offered) < self.options.min_sites and now() - began > timing.grace and await self._stopped():
+            elif not enough and now() - began > timing.grace and await stopping.is_requested(self.client):
                 break
-            longest = timing.turn if len(offered) >= self.options.min_sites else math.inf
+            longest = timing.turn if enough else math.inf
             await asyncio.sleep(max(0.0, min(timing.pause(now() - began), longest, due - now())))
         if now() - began > timing.turn:
             await self._find_late()
@@ -157,6 +167,17 @@ class Closer:
         self._offered |= {name for name in names if name not in self._offered and SITE.fullmatch(name)}
         goodbyes = [name.removesuffix(LEFT) for name in names if name.endswith(LEFT)]
         self._left |= {number_of(site) for site in goodbyes if SITE.fullmatch(site)}
+
+    async def _find_ended(self, offered: set[int], waited: float) -> set[int]:
+        member = self.member
+        if waited > RETURN_SECONDS:
+            member.ended_before.clear()
+        names = [name for name in await self.client.names(log.ENDED) if name not in member.ended_before]
+        ended = set(map(number_of, filter(SITE.fullmatch, names))) - offered
+        if ended - member.ended:
+            self.client.warn(f"min_sites={self.options.min_sites} no longer waits for the {len(ended)} that have ended")
+        member.ended = ended
+        return ended
 
     async def _find_late(self) -> None:
         """Find the offers that missed the last round of these tensors, and expect the sites that missed the last of all."""
@@ -200,14 +221,14 @@ class Closer:
         async def read() -> Offer | None:
             nonlocal offer
             try:
-                offer = Offer.parse(await self.client.read(at("offers", step, site)) or b"", site, step)
+                offer = Offer.parse(await self.client.read_expected(at("offers", step, site)) or b"", site, step)
                 parent = self.parent.digest if step == self.step or self._earlier is None else self._earlier.parent
                 if offer.parent != parent:
                     return replace(offer, problem=log.OTHER_HISTORY)
                 measures = (whole or offer.written) and offer.samples and not (is_own or offer.problem)
                 return await self._measured(offer) if measures else offer
             except DamagedError:
-                return None
+                return self.own if is_own else None  # the record repeats an offer, so only its pieces must be there
 
         # In a synchronized folder the files of an offer appear in any order, and grow.
         patience = self.timing.grace if self.options.closer is not None else 0.0
@@ -239,24 +260,31 @@ class Closer:
 
         await each(check, candidates, min(OFFERS_AT_ONCE, len(candidates)))
         stopped, parent, found = await asyncio.gather(
-            self._stopped(), read_record(self.client, self.parent.step), read_record(self.client, self.step)
+            stopping.is_requested(self.client),
+            read_record(self.client, self.parent.step),
+            read_record(self.client, self.step),
         )
-        if parent is None or parent.digest != self.parent.digest:
+        parent = parent or await self._missing_parent()
+        if parent.digest != self.parent.digest:
             raise ForkError(self.client.store.url, self.parent.step)
         if found is not None:
             return found
         content = self._proposal(offers, means, stopped).encode()
         return parse_record(await self.member.decide(at("rounds", self.step), content))
 
-    async def _stopped(self) -> bool:
-        """Return whether a request to stop is there and whole, which with a secret means that its writer knows it."""
-        for name in await self.client.names(log.STOP):
-            try:
-                if await self.client.read(f"{log.STOP}/{name}") is not None:
-                    return True
-            except DamagedError:
-                continue
-        return False
+    async def _missing_parent(self) -> Record:
+        """Wait for the record before, which this site has read: a store that lacks it is away, not forked."""
+        client, slept = self.client, 0.0
+        wait = Reminder(client.warn)
+        while (parent := await read_record(client, self.parent.step, expected=True)) is None:
+            if slept > client.timeout:
+                raise TimeoutError(
+                    f"{client.store.url}: {at('rounds', self.parent.step)} is gone; restore it, and start again"
+                )
+            wait.remind(f"{at('rounds', self.parent.step)}, which is not found")
+            await asyncio.sleep(pause := min(0.2 + slept / 2, 10.0))
+            slept += pause
+        return parent
 
     def _proposal(self, offers: Sequence[Offer], means: bool, stopped: bool) -> Record:
         layout, parent = self.member.layout, self.parent

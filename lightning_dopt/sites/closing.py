@@ -98,6 +98,8 @@ class Quorum:
 
     def __init__(self, options: Options, timing: Timing, begins: float) -> None:
         self.options, self.timing, self.begins = options, timing, begins
+        self.ended: set[int] = set()
+        """The sites that have ended, which count for ``min_sites``."""
         self._reached: float | None = None
 
     @property
@@ -107,7 +109,7 @@ class Quorum:
 
     def met(self, waits_for: Mapping[int, float], offered: Collection[int], now: float) -> bool:
         """Return whether it may close, given the expected samples by site, and the sites that have offered."""
-        if len(offered) < self.options.min_sites:
+        if len(self.ended.union(offered)) < self.options.min_sites:
             return False
         present = [samples for number, samples in waits_for.items() if number in offered]
         if len(present) == len(waits_for):

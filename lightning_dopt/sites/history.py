@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import count
 
-from lightning_dopt.sites import anchors, snapshots
+from lightning_dopt.sites import anchors, pretrained, snapshots, trees
 from lightning_dopt.sites.anchors import Anchor
 from lightning_dopt.sites.client import DamagedError
 from lightning_dopt.sites.closer import Member, Messages
 from lightning_dopt.sites.joining import Reminder, polled
 from lightning_dopt.sites.layout import Fragment
-from lightning_dopt.sites.log import ForkError, Record, at, read_record, steps_in
+from lightning_dopt.sites.log import ForkError, Record, at, parse_record, read_record, steps_in
+from lightning_dopt.sites.pretrained import Lookup
 from lightning_dopt.sites.results import Result
+from lightning_dopt.sites.snapshots import Blob
 
 PASSES = 6
 """Times in a row that a replaying site may find itself no nearer to the run."""
 CREATOR_SECONDS = 15.0
-"""Time that the creator of a run has for each part of the first snapshot, before another site uploads its own."""
+"""Time without a sign of life from the creator of a run, after which another site uploads the first snapshot."""
 
 
 class History:
@@ -36,13 +39,14 @@ class History:
         self.member, self.client, self.anchors, self.on_record = member, member.client, held, on_record
         self.reloads = 0
         """Times that the anchors differed from those of the other sites."""
+        self.pretrained: Callable[[], Lookup] = lambda: pretrained.nothing
+        """Creates a lookup in the weights that all sites can load themselves. Its weights are freed with it."""
         self.next_step = 0
         """The step of the round after :attr:`head`."""
 
     async def begin(self, creator: bool) -> None:
         """Start the run from this site's weights if no site has, and load its present state."""
         member, client = self.member, self.client
-        own = await self.blobs()
         first = await read_record(client, member.start)
         progress = -1
         while first is None and not (member.decides and creator):
@@ -52,16 +56,37 @@ class History:
             progress, seconds = parts, CREATOR_SECONDS * (1.0 + client.jitter.random())
             first = await polled(client, lambda: read_record(client, member.start), "the first snapshot", seconds)
         if first is None:
-            await snapshots.write(client, member.start, member.site, own)
-            proposal = Record(member.start, reached=member.start, snapshot=member.site, time=round(time.time(), 1))
-            await member.decide(at("rounds", member.start), proposal.encode())
-        await self._load(member.start, own)
-        del own
+            first = await self._propose_start()
+        if first.snapshot == member.site:
+            self._move_to(first)
+        else:
+            own = await asyncio.to_thread(
+                list, (snapshots.digest_of(trees.stream(a.shared())) for a in self.anchors.values())
+            )
+            await self._load(member.start, own)
         await self.catch_up()
 
-    async def blobs(self) -> list[bytes]:
-        """Return the content of a snapshot at :attr:`head`."""
-        return await asyncio.to_thread(lambda: [anchor.shared() for anchor in self.anchors.values()])
+    async def _propose_start(self) -> Record:
+        member = self.member
+
+        async def show_life() -> None:
+            """On a slow link a part takes longer than the others wait."""
+            for number in count():
+                await asyncio.sleep(CREATOR_SECONDS / 2)
+                await self.client.write(at("parts", member.start, member.site, f"alive.{number}"), b"")
+
+        signs = asyncio.ensure_future(show_life())
+        try:
+            await snapshots.write(self.client, member.start, member.site, await self.blobs(self.pretrained()))
+        finally:
+            signs.cancel()
+        proposal = Record(member.start, reached=member.start, snapshot=member.site, time=round(time.time(), 1))
+        return parse_record(await member.decide(at("rounds", member.start), proposal.encode()))
+
+    async def blobs(self, lookup: Lookup = pretrained.nothing) -> list[Blob]:
+        """Return the content of a snapshot at :attr:`head`, without the tensors that ``lookup`` has."""
+        held, warn = self.anchors.values(), self.client.warn
+        return await asyncio.to_thread(lambda: [Blob.of(trees.stream(anchor.shared(lookup)), warn) for anchor in held])
 
     def fingerprint(self, step: int) -> tuple[float, ...]:
         """Return the fingerprint of the anchors that the round at a step changes."""
@@ -96,8 +121,7 @@ class History:
             self.client.warn(f"its anchors differ from those of the others at step {record.step}, and are loaded again")
             await self._load(self.member.start)
             return False
-        for fragment, direction in result.directions.items():
-            await asyncio.to_thread(self.anchors[fragment].step, direction, record)
+        await result.apply(self.anchors)
         self._move_to(record)
         self.on_record(result)
         return True
@@ -122,18 +146,16 @@ class History:
                     )
             await self.apply(record, await self.result(record, {}))
 
-    async def _load(self, least: int, known: list[bytes] | None = None) -> None:
+    async def _load(self, least: int, known: Sequence[str] = ()) -> None:
         """Load the newest snapshot that is whole, of step ``least`` or later."""
         client, wait = self.client, Reminder(self.client.warn)
         while True:
             problem = DamagedError(f"{client.store.url} lists no snapshot")
             for step, site in await snapshots.complete(client, self.member.start):
                 try:
-                    record = await read_record(client, step) if step >= least else None
+                    record = await read_record(client, step, expected=True) if step >= least else None
                     if record is not None:
-                        states = await snapshots.read_blobs(client, at("snapshots", step, site), known or ())
-                        for anchor, state in zip(self.anchors.values(), states, strict=True):
-                            anchor.load_shared(state)
+                        await snapshots.load(client, step, site, self.anchors.values(), self.pretrained(), known)
                         self._move_to(record)
                         return
                 except DamagedError as error:
@@ -141,10 +163,11 @@ class History:
             await self._pause(wait, "a snapshot", problem)
 
     async def _pause(self, wait: Reminder, what: str, problem: DamagedError) -> None:
-        if wait.waited >= self.client.timeout:
-            raise TimeoutError(f"gave up on {what} after {wait.waited:.0f} s: {problem}") from problem
+        if wait.slept >= self.client.timeout:
+            raise TimeoutError(f"gave up on {what} after {wait.slept:.0f} s: {problem}") from problem
         wait.remind(f"{what}: {problem}")
-        await asyncio.sleep(min(max(wait.waited / 4, 0.05), 5.0))
+        await asyncio.sleep(pause := min(max(wait.slept / 4, 0.05), 5.0))
+        wait.slept += pause
 
     def _move_to(self, record: Record) -> None:
         self.head, self.next_step = record, self.member.layout.after(record.step)

@@ -31,6 +31,8 @@ class Reminder:
 
     def __init__(self, warn: Callable[[str], None], first: float = 30.0) -> None:
         self.warn, self.began, self._next = warn, now(), first
+        self.slept = 0.0
+        """For the caller to count its pauses; unlike :attr:`waited` they leave out a time in which the process was suspended."""
 
     @property
     def waited(self) -> float:
@@ -72,12 +74,16 @@ class Entry:
         """Propose such an object, and return the one that counts. A named closer is its only writer."""
         if self.options.closer is None:
             return await self.client.decide(key, content)
-        await self.client.write(key, content)
-        return content
+        return await self.client.read_whole(key, expected=True) or await self.client.decide(key, content, alone=True)
 
 
 async def enter(
-    store: Store, options: Options, plan: Plan, warn: Callable[[str], None], token: str | None = None
+    store: Store,
+    options: Options,
+    plan: Plan,
+    warn: Callable[[str], None],
+    token: str | None = None,
+    say: Callable[[str], None] = lambda line: None,
 ) -> Entry:
     """Create the run if there is none, check that it has this plan, and claim a number.
 
@@ -87,18 +93,24 @@ async def enter(
         plan: It has passed ``check_plan``.
         warn: Called with a line.
         token: Eight hexadecimal digits for this start; ``None`` draws them.
+        say: Called with a line of information.
 
     Raises:
         ValueError: the run has another secret, plan or option, or the store cannot hold one.
     """
+    store.witness = None
     client = Client(store, min(options.timeout, FIRST_CONTACT), lambda line: warn(f"site {options.name}: {line}"))
     entry = Entry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
+    client.say = lambda line: say(f"site {options.name}: {line}")
     run = await open_run(client, options.secret)
     client.timeout = options.timeout
     own = {"plan": identity(plan), "plan_text": repr(plan), "shares": options.shares, "closer": options.closer}
     if options.closer is None and (run is None or run["closer"] is None):
         await _probe(client, entry.token)
+    else:  # keys without the right to delete are refused now
+        await client.write(f"probes/{entry.token}", b"1")
+        await client.delete([f"probes/{entry.token}"])
     if run is None and entry.decides:
         await _refuse_foreign_files(client)
         await entry.decide(RUN, run_object(own, options.secret, os.urandom(16)))
@@ -112,6 +124,7 @@ async def enter(
     for option in ("shares", "closer"):
         if run[option] != own[option]:
             raise ValueError(f"{OWNER}({option}={own[option]!r}): the run at {store.url} has {option}={run[option]!r}")
+    client.establish(RUN)
     entry.number = await _claim_number(client, options)
     if options.shares is not None and entry.number >= options.shares:
         client.warn(
@@ -120,35 +133,43 @@ async def enter(
     return entry
 
 
-async def agree_on_model(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the description of the run's model, which is this site's if it is the first.
-
-    Raises:
-        ValueError: this site has another model.
-    """
-    client, url = entry.client, entry.client.store.url
+async def model_of_run(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the description of the run's model, which is this site's ``own`` if it is the first."""
+    client = entry.client
     content = await client.read_whole(MODEL)
     if content is None and entry.decides:
         content = await entry.decide(MODEL, to_json(own))
     while content is None:
         content = await polled(client, lambda: client.read_whole(MODEL), "the closer to start training", math.inf)
-    run: dict[str, Any] = json.loads(content)
+    return dict(json.loads(content))
+
+
+def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    """Compare the descriptions of the run's model and this site's.
+
+    Raises:
+        ValueError: this site has another model.
+    """
+    url = client.store.url
     if "facts" in run:  # runs of earlier releases have none
-        _compare_facts(client, run["facts"], own["facts"])
+        _compare_facts(client, run["facts"], own.get("facts", {}))
     for name in {**run["shapes"], **own["shapes"]}:
         theirs, mine = (side["shapes"].get(name, "not trained") for side in (run, own))
         if theirs != mine:
             raise ValueError(f"{url}: the run has another model: {name!r} is {theirs} there and {mine} here")
-    if run["frozen"] != own["frozen"]:
+    theirs, mine = run.get("digests", {}), own.get("digests", {})
+    other = [name for name in {**theirs, **mine} if theirs.get(name) != mine.get(name)] if "digests" in run else []
+    if other or ("digests" not in run and run["frozen"] != own["frozen"]):
+        which = f", such as {other[0]!r}" if other else ""
         raise ValueError(
-            f"{url}: the run has other frozen weights, which sites do not exchange; load the same ones, or use the same seed"
+            f"{url}: the run has other frozen weights{which}, which sites do not exchange; load the same ones, or use the same "
+            "seed"
         )
     if any(run[part] != own[part] for part in ("dtype", "fragments", "pieces")):
         raise ValueError(
             f"{url}: the run's messages have another layout ({run['dtype']} there, {own['dtype']} here); use the same precision, "
             "order of parameters and release"
         )
-    return run
 
 
 def _compare_facts(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:

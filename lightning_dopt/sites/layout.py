@@ -125,9 +125,10 @@ class Fragment:
         shapes: Of the tensors, by name.
         dtype: Of anchors and messages.
         seed: Of random codecs.
+        wide: Whether it takes float64 instead if it has variances, which float32 loses next to the square of a large mean.
     """
 
-    def __init__(self, sync: Sync, shapes: Shapes, dtype: torch.dtype, seed: int) -> None:
+    def __init__(self, sync: Sync, shapes: Shapes, dtype: torch.dtype, seed: int, wide: bool = False) -> None:
         self.sync, self.dtype, self.seed = sync, dtype, seed
         self.buffers = sync.what.slot == "buffers"
         self.merge = sync.apply.merge
@@ -138,6 +139,9 @@ class Fragment:
             self.numel += self.fields[-1].numel
         self.names = [field.name for field in self.fields]
         self.pieces: list[Piece] = []
+        self._given = dtype
+        if wide and self._moments:
+            self.dtype = torch.float64
 
     def cut(self, first: int, elements: int | None) -> None:
         """Cut it into pieces, numbered from ``first``; ``elements`` sets their size."""
@@ -179,7 +183,7 @@ class Fragment:
         views = {field.name: field.of(flat) for field in self.fields}
         for variance, mean in self._moments:
             views[variance] = views[variance].addcmul(views[mean], views[mean], value=-1.0).clamp_(min=0.0)
-        return views
+        return {name: view.to(self._given) for name, view in views.items()}
 
     @cached_property
     def _moments(self) -> list[tuple[str, str]]:
@@ -196,6 +200,7 @@ class Layout:
         buffers: Shapes of the buffers that are averaged, in the rounds of the first sync.
         dtype: Of anchors and messages.
         piece_elements: Size of the pieces; ``None`` chooses it by the length of the messages.
+        wide: See :class:`Fragment`; runs of earlier releases are without.
 
     Raises:
         ValueError: a parameter is in no sync, or in two.
@@ -208,8 +213,10 @@ class Layout:
         buffers: Shapes | None = None,
         dtype: torch.dtype = torch.float32,
         piece_elements: int | None = None,
+        wide: bool = True,
     ) -> None:
-        self.plan, self.dtype = plan, dtype
+        self.plan, self.dtype, self.wide = plan, dtype, wide
+        self._arguments = plan, parameters, buffers, dtype, piece_elements
         self.shapes = {name: list(shape) for name, shape in {**parameters, **(buffers or {})}.items()}
         sizes = {name: math.prod(shape) for name, shape in parameters.items()}
         chosen = [sync.what.select(sizes) for sync in plan]
@@ -225,9 +232,14 @@ class Layout:
         self.robust = any(isinstance(sync.combine, Robust) for sync in plan)
         if buffers:
             sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine)
-            self.fragments.append(Fragment(sync, buffers, dtype, 0))
+            self.fragments.append(Fragment(sync, buffers, dtype, 0, wide))
         for fragment in self.fragments:
             fragment.cut(sum(len(other.pieces) for other in self.fragments), piece_elements)
+
+    def as_in(self, model: Mapping[str, Any]) -> Layout:
+        """Return it as the run with this ``model.json`` stores it."""
+        wide = model.get("wide", False)
+        return self if wide == self.wide else Layout(*self._arguments, wide)
 
     def due(self, step: int) -> list[Fragment]:
         """Return the fragments of the round at a step."""
@@ -255,6 +267,7 @@ class Layout:
         return {
             "period": self.period,
             "dtype": str(self.dtype).removeprefix("torch."),
+            "wide": self.wide,
             "shapes": self.shapes,
             "fragments": [{"names": f.names, "buffers": f.buffers} for f in self.fragments],
             "pieces": [[p.stop - p.start, p.nbytes, p.mean_bytes] for f in self.fragments for p in f.pieces],

@@ -3,7 +3,7 @@
 ::
 
     run.json                      format, salt, and the manifest: the plan, and options that all sites share
-    model.json                    shapes, pieces, hash of the frozen weights, the first step
+    model.json                    shapes, pieces, digests of the frozen weights, shared facts, the first step
     sites/<number>                the name that has claimed this number
     names/<name>                  its number, for a site that returns
     data/<step>/<site>/<piece>    a piece of a site's change
@@ -14,6 +14,7 @@
     snapshots/<step>/<site>       their index, written after the parts
     constants/, constant-parts/   what an exported model needs besides the anchors
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
+    ended/<site>                  it has finished, so ``min_sites`` does not wait for it
     stop/<random>                 written by ``dopt stop``
 
 ``<site>`` is the site's number and a random part for each start.
@@ -35,7 +36,7 @@ from .client import Checksum, Client, DamagedError, Seal
 
 FORMAT = 1
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
-ALIVE = "alive"
+ALIVE, ENDED = "alive", "ended"
 SECRET = "DOPT_SECRET"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
 SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
@@ -213,9 +214,9 @@ def parse_record(content: bytes) -> Record:
     return Record(**given, digest=hashlib.sha256(content).hexdigest())
 
 
-async def read_record(client: Client, step: int) -> Record | None:
-    """Return the record of a round; ``None`` while it is open."""
-    content = await client.read_whole(at("rounds", step))
+async def read_record(client: Client, step: int, expected: bool = False) -> Record | None:
+    """Return the record of a round; ``None`` while it is open. ``expected``: see :meth:`Client.read_expected`."""
+    content = await client.read_whole(at("rounds", step), expected)
     return None if content is None else parse_record(content)
 
 

@@ -1,22 +1,31 @@
-"""The model of a run, read from its newest snapshot without the module that it trains."""
+"""The model of a run, from its newest snapshot and the rounds since, without the module that it trains."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_dopt.plan import Sync
-from lightning_dopt.sites import snapshots
+from lightning_dopt.sites import pretrained, snapshots
+from lightning_dopt.sites.anchors import Anchor
 from lightning_dopt.sites.background import Background
 from lightning_dopt.sites.client import Client, DamagedError
-from lightning_dopt.sites.layout import Fragment
-from lightning_dopt.sites.log import CONSTANTS, MODEL, RUN, SITE, at, read_record, steps_in
+from lightning_dopt.sites.closer import Member
+from lightning_dopt.sites.joining import Reminder
+from lightning_dopt.sites.layout import Fragment, Layout
+from lightning_dopt.sites.log import MODEL, RUN, Record, at, parse_record, steps_in
+from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.pretrained import Lookup
+from lightning_dopt.sites.results import Result
 from lightning_dopt.sites.status import connect
+from lightning_dopt.sites.stored_plan import stored_plan
 from lightning_dopt.sites.stores import SCHEMES
 
 
@@ -28,16 +37,20 @@ def may_be_run(url: str) -> bool:
     return (Path(url.removeprefix("file://")).expanduser() / RUN).is_file()
 
 
-def read_model(url: str, options: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Read the model of a run.
+def read_model(
+    url: str, options: Mapping[str, Any] | None = None, start: Callable[[], nn.Module] | None = None
+) -> dict[str, Any]:
+    """Read the model of a run after its newest round. Nothing is written to the store.
 
     Args:
         url: Of the run. A sealed one needs ``DOPT_SECRET``.
         options: See ``store_options`` of :class:`~lightning_dopt.SiteStrategy`.
+        start: Creates the module as the run began with it, for pretrained weights that the store does not hold.
 
     Returns:
-        ``state_dict``; ``about``, the module's description for ``dopt export``; ``step``; and ``run_step``, which is larger if
-        rounds have closed since the newest snapshot.
+        ``state_dict``; ``about``, the module's description for ``dopt export``; ``step``; ``end``, the step at which the run
+        will end, if it has not; and ``run_step``, which is larger than ``step`` if later rounds cannot be replayed, with the
+        reason as ``problem``.
 
     Raises:
         ValueError: there is no run, or it has no model yet.
@@ -45,46 +58,124 @@ def read_model(url: str, options: Mapping[str, Any] | None = None) -> dict[str, 
     """
     background = Background()  # notebooks have a running event loop already
     try:
-        return background.run(_read(url, options))
+        return background.run(_read(url, options, start))
     finally:
         background.close()
 
 
-async def _read(url: str, options: Mapping[str, Any] | None) -> dict[str, Any]:
-    client, _ = await connect(url, options)
-    content = await client.read_whole(MODEL)
-    writers = [name for name in await client.names(CONSTANTS) if SITE.fullmatch(name)]
-    if content is None or not writers:
-        raise ValueError(f"{url}: no site has stored the model yet; let one start or end")
+async def _read(url: str, options: Mapping[str, Any] | None, start: Callable[[], nn.Module] | None) -> dict[str, Any]:
+    client, run = await connect(url, options)
+    return await model_in(client, run, start)
+
+
+async def model_in(
+    client: Client, run: Mapping[str, Any], start: Callable[[], nn.Module] | None = None
+) -> dict[str, Any]:
+    """:func:`read_model` with a client and the manifest of the run that it has opened."""
+    url = client.store.url
+    client.establish(RUN)
+    client.say = lambda line: print(line, file=sys.stderr)
+    content, constants = await client.read_whole(MODEL), await snapshots.read_constants(client)
+    if content is None or constants is None:
+        raise ValueError(f"{url}: no site has stored the model yet; let one start")
     model = json.loads(content)
-    (constants,) = await snapshots.read_blobs(client, f"{CONSTANTS}/{writers[0]}")
-    step, states = await _newest(client, model["start"])
-    anchors: dict[str, Tensor] = {}
-    for about, state in zip(model["fragments"], states, strict=True):
-        sync = Sync(what="buffers" if about["buffers"] else "parameters")
-        shapes = {name: model["shapes"][name] for name in about["names"]}
-        anchors |= Fragment(sync, shapes, state["anchor"].dtype, 0).tensors(state["anchor"])
-    weights = {key: _as_saved(anchors[name], *kind) for key, (name, *kind) in constants["aliases"].items()}
-    record = await read_record(client, step)
-    head = await read_record(client, max(steps_in(await client.names("rounds")), default=step))
-    assert record is not None
-    state_dict = constants["rest"] | weights
+    lookup = _lookup(constants.get("models", []), start)
+    layout = _layout(run, model)
+    fragments = _fragments(model) if layout is None else layout.fragments
+    held = {f: Anchor(f, torch.zeros(f.numel, dtype=f.dtype, device="cpu")) for f in fragments}
+    head = await _load_newest(client, model["start"], held, lookup)
+    later = [step for step in steps_in(await client.names("rounds")) if step > head.step]
+    problem = "its plan has components of your own; import them, and call export_checkpoint"
+    if layout is not None:
+        member = Member(client, Options("export"), -1, "", layout, model["start"])
+        head, problem = await _replay(member, held, head, max(later, default=head.step))
+    anchors = {name: t for f, anchor in held.items() for name, t in f.tensors(anchor.values).items()}
+    state = dict(constants["rest"])
+    for key, (name, reference, *kind) in constants.get("pretrained", {}).items():
+        state[key] = _as_saved(pretrained.resolve(name, reference, [lookup]), *kind)
+    state |= {key: _as_saved(anchors[name], *kind) for key, (name, *kind) in constants["aliases"].items()}
     return {
-        "state_dict": state_dict,
+        "state_dict": state,
         "about": constants["about"],
-        "step": record.reached,
-        "run_step": (head or record).reached,
+        "step": head.reached,
+        "end": None if head.last and not head.stopped else model["end"],
+        "run_step": later[-1] if later and later[-1] > head.step else head.reached,
+        "problem": problem,
     }
 
 
-async def _newest(client: Client, start: int) -> tuple[int, list[Any]]:
+def _lookup(models: list[dict[str, Any]], start: Callable[[], nn.Module] | None) -> Lookup:
+    if start is None:
+        return pretrained.from_transformers(models, download=True)
+
+    @cache
+    def weights() -> Mapping[str, Tensor]:
+        module = start()
+        return dict(getattr(module, "pretrained_weights", module.state_dict)())
+
+    return lambda name: weights().get(name)
+
+
+def _layout(run: Mapping[str, Any], model: Mapping[str, Any]) -> Layout | None:
+    """Return the layout of the run's sites; ``None`` if its plan cannot be created here."""
+    plan = stored_plan(run["plan"])
+    if plan is None:
+        return None
+    buffers = {name for about in model["fragments"] if about["buffers"] for name in about["names"]}
+    shapes = [{n: s for n, s in model["shapes"].items() if (n in buffers) == kind} for kind in (False, True)]
+    layout = Layout(plan, shapes[0], shapes[1], getattr(torch, model["dtype"])).as_in(model)
+    return layout if all(layout.describe()[part] == model[part] for part in ("fragments", "pieces")) else None
+
+
+def _fragments(model: Mapping[str, Any]) -> list[Fragment]:
+    """Return fragments that can hold a snapshot, without the plan."""
+    return [
+        Fragment(
+            Sync(what="buffers" if about["buffers"] else "parameters"),
+            {name: model["shapes"][name] for name in about["names"]},
+            getattr(torch, model["dtype"]),
+            0,
+            model.get("wide", False),
+        )
+        for about in model["fragments"]
+    ]
+
+
+async def _record(client: Client, step: int) -> Record:
+    content = await client.read_expected(at("rounds", step))
+    if content is None:
+        raise DamagedError(f"{at('rounds', step)} is missing")
+    return parse_record(content)
+
+
+async def _load_newest(client: Client, start: int, held: Mapping[Fragment, Anchor], lookup: Lookup) -> Record:
     problem = DamagedError(f"{client.store.url} has no snapshot yet")
     for step, site in await snapshots.complete(client, start):
         try:
-            return step, await snapshots.read_blobs(client, at("snapshots", step, site))
+            record = await _record(client, step)
+            await snapshots.load(client, step, site, held.values(), lookup)
+            return record
         except DamagedError as error:
             problem = error
     raise problem
+
+
+async def _replay(member: Member, held: Mapping[Fragment, Anchor], head: Record, last: int) -> tuple[Record, str]:
+    """Apply the rounds up to a step. Return the last record that was applied, and why the next was not."""
+    wait = Reminder(member.client.say, 10.0)
+    while head.step < last:
+        wait.remind(f"rounds to be replayed: step {head.step} of {last}")
+        try:
+            record = await _record(member.client, member.layout.after(head.step))
+            if record.parent != head.digest:
+                return head, f"the round of step {record.step} builds on another history"
+            result = Result(member, record, {}, reads_only=True)
+            await result.collect()
+        except DamagedError as error:
+            return head, str(error)
+        await result.apply(held)
+        head = record
+    return head, ""
 
 
 def _as_saved(anchor: Tensor, shape: list[int], dtype_name: str) -> Tensor:

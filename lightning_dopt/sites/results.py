@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Mapping
 from statistics import median
 
 import torch
 from torch import Tensor
 
+from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import anchors, closing, log, trees
 from lightning_dopt.sites.client import DamagedError, each
 from lightning_dopt.sites.closer import Member, Messages
 from lightning_dopt.sites.closing import Timing
 from lightning_dopt.sites.joining import Reminder
-from lightning_dopt.sites.layout import Fragment, Piece
+from lightning_dopt.sites.layout import LARGEST, Fragment, Piece
 from lightning_dopt.sites.log import Offer, Record, at, read_record
 from lightning_dopt.sites.snapshots import DOWNLOADS
 
@@ -25,10 +27,12 @@ class Result:
     Args:
         member: This site.
         record: Of the round.
-        messages: Those that this site has already.
+        messages: Those that this site has already; each piece is freed once it is combined.
+        reads_only: Whether it computes missing means at once and for itself, as an export does.
     """
 
-    def __init__(self, member: Member, record: Record, messages: Messages) -> None:
+    def __init__(self, member: Member, record: Record, messages: Messages, reads_only: bool = False) -> None:
+        self.reads_only = reads_only
         self.member, self.client, self.record, self.messages = member, member.client, record, messages
         self.pieces = member.layout.pieces(record.step)
         self.directions: dict[Fragment, Tensor] = {}
@@ -46,7 +50,7 @@ class Result:
         if not self.record.counted:
             return
         for fragment in self.member.layout.due(self.record.step) if not self.directions else ():
-            self.directions[fragment] = torch.zeros(fragment.numel, dtype=fragment.dtype, device="cpu")
+            self.directions[fragment] = torch.empty(fragment.numel, dtype=fragment.dtype, device="cpu")
         if self.record.means:
             await self._from_means()
         else:
@@ -54,12 +58,25 @@ class Result:
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
+    async def apply(self, held: Mapping[Fragment, anchors.Anchor]) -> None:
+        """Take the outer steps, and free :attr:`directions`."""
+        for fragment in list(self.directions):
+            await asyncio.to_thread(held[fragment].step, self.directions.pop(fragment), self.record)
+
+    def _done(self, piece: Piece) -> None:
+        """Free the messages of a piece, as the result takes memory only where it has been written."""
+        del self._missing[piece.number]
+        for known in self.messages.values():
+            known.pop(piece.number, None)
+        if piece.nbytes > LARGEST / 4:
+            release_freed_memory()
+
     def _place(self, piece: Piece) -> Tensor:
         return self.directions[piece.fragment][piece.start : piece.stop]
 
     async def _message(self, offer: Offer, piece: Piece) -> Tensor:
         known = self.messages.get((offer.site, offer.step))
-        return known[piece.number] if known else await self.member.message(offer, piece)
+        return known[piece.number] if known and piece.number in known else await self.member.message(offer, piece)
 
     async def _from_offers(self, piece: Piece) -> None:
         counted, found = self.record.counted, {}
@@ -71,7 +88,8 @@ class Result:
         values = piece.zeros()  # a thread that outlives a cancelled call must not write to the result
         await asyncio.to_thread(anchors.combine, piece, [(o, found[k]) for k, o in enumerate(counted)], values)
         self._place(piece).copy_(values)
-        del self._missing[piece.number]
+        found.clear()
+        self._done(piece)
 
     # ------------------------------------------------------------------ means
 
@@ -85,6 +103,7 @@ class Result:
         }
         timing = Timing.of(record.step_seconds * self.member.layout.period, len(numbers), None)
         overdue, wait = self._slowest(len(numbers)) + timing.turn, Reminder(self.client.warn)
+        overdue = 0.0 if self.reads_only else overdue
         work: asyncio.Future[None] | None = None
         try:
             while True:
@@ -166,8 +185,10 @@ class Result:
                 values.fill_(math.nan)  # leaves them as they are
             return trees.pack({"mean": piece.encode(values, step, 0, mean=True), "left_out": left_out})
 
-        content = await self.client.decide(at("means", step, piece.number), await asyncio.to_thread(mean))
-        self._use_mean(piece, content)
+        content = await asyncio.to_thread(mean)
+        self._use_mean(
+            piece, content if self.reads_only else await self.client.decide(at("means", step, piece.number), content)
+        )
 
     def _outsized(self, piece: Piece, norms: dict[int, float]) -> list[int]:
         """Find the messages that are large for this piece, and larger than the norm in their offer suggests.
@@ -181,13 +202,13 @@ class Result:
         return [k for k, bad in zip(norms, large, strict=True) if bad and norms[k] > limit * counted[k].norm]
 
     async def _read_mean(self, piece: Piece) -> None:
-        content = await self.client.read(at("means", self.record.step, piece.number))
+        content = await self.client.read_expected(at("means", self.record.step, piece.number))
         if content is not None:
             self._use_mean(piece, content)
 
     def _use_mean(self, piece: Piece, content: bytes) -> None:
         if piece.number in self._missing:
             mean = trees.unpack(content)
-            piece.decode_add(mean["mean"], self.record.step, self._place(piece), 1.0, mean=True)
+            piece.decode_add(mean["mean"], self.record.step, self._place(piece).zero_(), 1.0, mean=True)
             self.left_out |= mean["left_out"]
-            del self._missing[piece.number]
+            self._done(piece)

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import log, snapshots, trees
 from lightning_dopt.sites.client import each, now
 from lightning_dopt.sites.closer import Closer, Messages
@@ -46,13 +47,15 @@ class Sender:
         if offer.samples:
             offer, messages[offer.site, offer.step] = await asyncio.to_thread(self._encode, offer, live)
         live.clear()
+        if self.member.layout.snapshot_bytes > snapshots.IN_MEMORY:
+            release_freed_memory()
         self.standing.offered(offer)
         pieces = messages.get((offer.site, offer.step), {})
         self.payload += sum(map(len, pieces.values()))
         if too_old:
             assert record is not None
             return record, await self.history.result(record, messages)
-        uploaded = self.pace.tasks.spawn(self._offer(offer, messages))
+        uploaded = self.pace.tasks.spawn(self._offer(offer, dict(pieces), messages))  # the result empties its own
         self._upload = uploaded if pieces else self._upload
         if record is None:
             closer = Closer(self.member, self.history.head, offer, messages, self.pace.timing(), self.pace.heartbeats)
@@ -69,32 +72,38 @@ class Sender:
         total = 0.0
         for fragment, flat in live.items():
             anchor = self.history.anchors[fragment]
-            values = anchor.signal(flat, offer.written)
-            if not math.isfinite(float(values.sum(dtype=values.dtype))):
+            if not anchor.is_finite(flat, offer.written):
                 return replace(offer, problem=log.NOT_FINITE), {}
-            pieces, square = anchor.encode(values, offer, self.member.number)
+            pieces, square = anchor.encode(flat, offer, self.member.number)
             messages |= pieces
             total += square
         if not total < 1e200:
             return replace(offer, problem=log.NOT_FINITE), {}
         return replace(offer, norm=math.sqrt(total)), messages
 
-    async def _offer(self, offer: Offer, messages: Messages) -> None:
-        pieces, lengths = messages.get((offer.site, offer.step), {}), {}
+    async def _offer(self, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> None:
+        folder, lengths = at("data", offer.step, offer.site), {}
+        keys = {f"{folder}/{number}": number for number in pieces}
+        count = self.client.progress(f"uploads its change for step {offer.step}", sum(map(len, pieces.values())))
 
-        async def upload(number: int) -> None:
-            key = at("data", offer.step, offer.site, number)
-            lengths[key] = await self.client.write(key, trees.pack(pieces[number]))
+        async def upload(key: str) -> None:
+            lengths[key] = await self.client.write(key, trees.pack(pieces[keys[key]]))
+            count(lengths[key])
 
         async def check() -> None:
             """As the closer, this site does not download its own pieces. It must not name ones that no other can read."""
-            if lengths and await self.client.cut_short(at("data", offer.step, offer.site), lengths):
+            for last in (False, False, True) if lengths else ():
+                if not (unsound := await self.client.unsound(folder, lengths)):
+                    return
+                await each(upload, () if last else unsound, snapshots.UPLOADS)
+            if lengths:
                 messages.pop((offer.site, offer.step), None)
 
         began = now()
-        await each(upload, pieces, min(snapshots.UPLOADS, len(pieces)))
+        await each(upload, keys, min(snapshots.UPLOADS, len(pieces)))
         if pieces:
             self.pace.upload_rate = sum(map(len, pieces.values())) / max(now() - began, 1e-6)
         content = to_json(replace(offer, upload=self.pace.upload_rate).plain())
         await asyncio.gather(self.client.write(at("offers", offer.step, offer.site), content), check())
+        pieces.clear()
         self.pace.offered = max(self.pace.offered, offer.step)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from lightning_dopt.apply import Lerp, Replace
-from lightning_dopt.sites import joining, log, snapshots
+from lightning_dopt.sites import joining, log, snapshots, stopping
 from lightning_dopt.sites.anchors import Anchor
 from lightning_dopt.sites.closer import Member
 from lightning_dopt.sites.heartbeats import Heartbeats
@@ -20,10 +20,11 @@ from lightning_dopt.sites.joining import Entry
 from lightning_dopt.sites.layout import Fragment, Layout
 from lightning_dopt.sites.log import Offer, Record, at
 from lightning_dopt.sites.pace import Pace
+from lightning_dopt.sites.pretrained import Lookup, nothing
 from lightning_dopt.sites.results import Result
 from lightning_dopt.sites.sender import Sender
 from lightning_dopt.sites.snapshot_writer import SnapshotWriter
-from lightning_dopt.sites.standing import Standing
+from lightning_dopt.sites.standing import Company, Standing
 from lightning_dopt.sites.tasks import Tasks
 
 
@@ -105,6 +106,9 @@ class Site:
         self._pending: _Pending | None = None
         self._tasks = Tasks()
         self._left = False
+        self._company = Company(entry.number, layout.period, self.client.say)
+        self._continues: Record | None = None
+        """The record that had stopped the run, if that was undone."""
         self._flushed: tuple[int, int] | None = None
         self.skipped = 0
         """Steps of the run that it has not taken."""
@@ -116,7 +120,8 @@ class Site:
         frozen: str = "",
         start: int = 0,
         own: Mapping[str, Any] | None = None,
-        facts: Mapping[str, Any] | None = None,
+        more: Mapping[str, Any] | None = None,
+        pretrained: Callable[[], Lookup] = lambda: nothing,
     ) -> dict[str, Any]:
         """Give the live tensors the run's anchors, and move :attr:`step` to the run's. A new run starts from them.
 
@@ -124,7 +129,8 @@ class Site:
             frozen: Hash of the weights that are not trained.
             start: The step of the checkpoint that it resumes from; a new run begins there.
             own: From :meth:`state_dict`. If the run has not moved since, the site continues exactly where it was.
-            facts: JSON values in which all sites must agree, by name.
+            more: Entries for the description of the model, such as ``facts``.
+            pretrained: See :attr:`History.pretrained`.
 
         Returns:
             The description of the run's model.
@@ -133,13 +139,19 @@ class Site:
             ValueError: the run has another model.
         """
         entry, end = self.entry, self.last_step
-        about = {**self.layout.describe(), "frozen": frozen, "start": start, "end": end, "creator": entry.token}
-        model = await joining.agree_on_model(entry, about | {"facts": dict(facts or {})})
+        about = {"frozen": frozen, "start": start, "end": end, "creator": entry.token, **(more or {})}
+        model = await joining.model_of_run(entry, self.layout.describe() | about)
+        self.layout = self.layout.as_in(model)
+        self.work = {fragment: Work() for fragment in self.layout.fragments}
+        joining.check_model(self.client, model, self.layout.describe() | about)
         self.created = model["creator"] == entry.token
         self.member = Member(**vars(entry), layout=self.layout, start=model["start"])
         held = {fragment: Anchor(fragment, await self._read(fragment)) for fragment in self.layout.fragments}
-        self.history = History(self.member, held, self.standing.settle)
+        self.history = History(self.member, held, self._settle)
+        self.history.pretrained = pretrained
         await self.history.begin(self.created)
+        if self.head.stopped and not await stopping.is_requested(self.client):
+            self._continues = self.head
         if start > self.layout.after(self.history.next_step):
             raise ValueError(
                 f"{self.client.store.url}: the checkpoint is of step {start}, but the run is at step {self.head.reached}; "
@@ -155,9 +167,23 @@ class Site:
                 await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
         else:
             await self.weights.write(self.anchors())
+        if not self.ended:
+            await self._return()
         self._start_tasks()
         self.joined = True
         return model
+
+    async def _return(self) -> None:
+        """Withdraw the notes that this site has ended, from its earlier starts."""
+        ended = set(filter(log.SITE.fullmatch, await self.client.names(log.ENDED)))
+        own = {site for site in ended if log.number_of(site) == self.member.number}
+        await self.client.delete([f"{log.ENDED}/{site}" for site in sorted(own)])
+        self.member.ended_before = ended - own
+
+    def _settle(self, result: Result) -> None:
+        self.standing.settle(result)
+        if self.joined:
+            self._company.settle(result.record)
 
     def _start_tasks(self) -> None:
         heartbeats = Heartbeats(self.client, self.member.site)
@@ -183,16 +209,20 @@ class Site:
         """Return the run's model after :attr:`head`, by name. The tensors change with the next round."""
         return {n: t for f, anchor in self.history.anchors.items() for n, t in f.tensors(anchor.values).items()}
 
-    async def state_dict(self) -> dict[str, Any] | None:
-        """Return what only this site knows; ``None`` while a round is pending, which moves the run anyway."""
+    async def state_dict(self, copies: bool = True) -> dict[str, Any] | None:
+        """Return what only this site knows; ``None`` while a round is pending, which moves the run anyway.
+
+        Without ``copies`` its tensors change with the next step.
+        """
+        keep = Tensor.clone if copies else Tensor.detach
         if self._pending is not None:
             return None
         fragments = []
         for fragment, anchor in self.history.anchors.items():
             work = self.work[fragment]
             moved = work.steps > 0 or work.written or not isinstance(fragment.merge, Replace)
-            live = {n: t.clone() for n, t in (await self.weights.read(fragment.names)).items()} if moved else None
-            residuals = {name: residual.clone() for name, residual in anchor.residuals.items()}
+            live = {n: keep(t) for n, t in (await self.weights.read(fragment.names)).items()} if moved else None
+            residuals = {name: keep(residual) for name, residual in anchor.residuals.items()}
             fragments.append({"live": live, "residuals": residuals, **vars(work)})
         return {"head": self.head.digest, "step": self.step, "fragments": fragments}
 
@@ -201,7 +231,12 @@ class Site:
     @property
     def ended(self) -> bool:
         """Whether there is nothing left to train."""
-        return self.step >= self.end or self.head.stopped
+        return self.step >= self.end or self.stopped
+
+    @property
+    def stopped(self) -> bool:
+        """Whether ``dopt stop`` has ended the run."""
+        return self.head.stopped and self.head != self._continues
 
     @property
     def last_step(self) -> int | None:
@@ -264,7 +299,7 @@ class Site:
         self.spoiled = False
         if self._pending is not None and self.due:
             await self._apply()
-        while self._pending is None and self.step >= self.history.next_step and not self.head.stopped:
+        while self._pending is None and self.step >= self.history.next_step and not self.stopped:
             await self._send()
             if not self.layout.delay:
                 await self._apply()
@@ -277,6 +312,7 @@ class Site:
         """Contribute the steps since the last round, leave the anchors in the live tensors, and see to a snapshot of them."""
         await self._flush()
         await self.leave()
+        self._tasks.spawn(self.client.decide(f"{log.ENDED}/{self.member.site}", b"{}", alone=True))
         await self._snapshots.ensure()
         self.pace.rest()
         self.sender.cancel()
@@ -302,7 +338,7 @@ class Site:
         self.end = min(self.end, self.step)
         if self._pending is not None:
             await self._apply()
-        while not self.head.stopped and self._unsent(self.history.next_step):
+        while not self.stopped and self._unsent(self.history.next_step):
             await self._send()
             await self._apply()
         if self._flushed != (self.head.step, self.step):  # hooks may have written weights since, such as the best ones

@@ -48,6 +48,6 @@ class SnapshotWriter:
         if not await polled(client, found, "the last snapshot", seconds * turns(max(place, 1))):
             await self._write(head.step, await self.history.blobs())
 
-    async def _write(self, step: int, blobs: list[bytes]) -> None:
+    async def _write(self, step: int, blobs: list[snapshots.Blob]) -> None:
         await snapshots.write(self.client, step, self.member.site, blobs)
         await snapshots.sweep(self.client, self.member.start, self.member.layout.period)

@@ -4,72 +4,166 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import json
-from collections.abc import Sequence
-from typing import Any
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from typing import IO, Any
 
 from lightning_dopt.sites import trees
+from lightning_dopt.sites.anchors import Anchor
 from lightning_dopt.sites.client import Client, DamagedError, each
 from lightning_dopt.sites.layout import LARGEST
 from lightning_dopt.sites.log import CONSTANTS, SITE, at, read_record, step_of, steps_in, to_json
+from lightning_dopt.sites.pretrained import Lookup
 
 UPLOADS, DOWNLOADS = 4, 8
 """Large transfers at a time."""
+IN_MEMORY = 1 << 24
+"""Bytes up to which a blob stays in memory. A larger one passes through a temporary file."""
 
 
-async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[bytes]) -> None:
-    """Write byte strings of any length in parts below ``folder``, and then their index."""
-    starts = [range(0, len(blob), LARGEST) for blob in blobs]
+class Blob:
+    """Bytes of any length on their way to or from the store.
 
+    Args:
+        size: How many it will hold, at most.
+        warn: Called with a line if the folder for temporary files has no room for them.
+    """
+
+    def __init__(self, size: int, warn: Callable[[str], None]) -> None:
+        self.size, self.digest = size, ""
+        self.file: IO[bytes] = io.BytesIO()
+        if size > IN_MEMORY:
+            folder = tempfile.gettempdir()
+            if shutil.disk_usage(folder).free > 2 * size:
+                self.file = tempfile.TemporaryFile()  # noqa: SIM115
+            else:
+                warn(
+                    f"{folder} has too little room for {size / 1e9:.1f} GB of a snapshot, which take memory; set TMPDIR"
+                )
+
+    @classmethod
+    def of(cls, chunks: Iterable[bytes | memoryview], warn: Callable[[str], None]) -> Blob:
+        """Return one with a copy of these bytes."""
+        chunks = list(chunks)
+        blob = cls(sum(map(len, chunks)), warn)
+        blob.file.writelines(chunks)
+        blob.digest = digest_of(chunks)
+        return blob
+
+
+def digest_of(chunks: Iterable[bytes | memoryview]) -> str:
+    """Return the digest by which an index names the blob with these bytes."""
+    digest = hashlib.sha256()
+    for chunk in chunks:
+        digest.update(chunk)
+    return digest.hexdigest()
+
+
+async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[Blob]) -> None:
+    """Write blobs in parts below ``folder``, and their index once the store is known to have all. Closes them.
+
+    Raises:
+        TimeoutError: the store keeps cutting or dropping parts.
+    """
+    starts = [range(0, blob.size, LARGEST) for blob in blobs]
     parts = {f"{folder}/{k}.{start // LARGEST}": (k, start) for k, row in enumerate(starts) for start in row}
     lengths: dict[str, int] = {}
+    count = client.progress(f"uploads {index.rpartition('/')[0]}", sum(blob.size for blob in blobs))
 
     async def write(key: str) -> None:
         number, start = parts[key]
-        lengths[key] = await client.write(key, blobs[number][start : start + LARGEST])
+        blobs[number].file.seek(start)
+        lengths[key] = await client.write(key, blobs[number].file.read(LARGEST))
+        count(lengths[key])
 
-    await each(write, parts, UPLOADS)
-    await each(write, await client.cut_short(folder, lengths), UPLOADS)
-    digests = await asyncio.to_thread(lambda: [hashlib.sha256(blob).hexdigest() for blob in blobs])
-    await client.write(index, to_json({"folder": folder, "parts": list(map(len, starts)), "sha256": digests}))
+    try:
+        await each(write, parts, UPLOADS)
+        slept = 0.0
+        while unsound := await client.unsound(folder, lengths):
+            if slept > client.timeout:
+                raise TimeoutError(
+                    f"{client.store.url}: gave up on {unsound[0]}: the store does not keep it; is it full?"
+                )
+            await each(write, unsound, UPLOADS)
+            await asyncio.sleep(pause := min(0.2 + slept, 60.0))
+            slept += pause
+    finally:
+        for blob in blobs:
+            blob.file.close()
+    listed = {"folder": folder, "parts": list(map(len, starts)), "sha256": [blob.digest for blob in blobs]}
+    await client.decide(index, to_json(listed), alone=True)
 
 
-async def read_blobs(client: Client, index: str, known: Sequence[bytes] = ()) -> list[Any]:
-    """Read and unpack what :func:`write_blobs` has written. Those among ``known`` are not downloaded.
+@asynccontextmanager
+async def downloaded(client: Client, index: str, known: Sequence[str] = ()) -> AsyncIterator[list[IO[bytes] | None]]:
+    """Within the block, files with what :func:`write_blobs` has written; ``None`` where its digest is the ``known`` one.
 
     Raises:
         DamagedError: a part is missing or damaged.
     """
     listed = json.loads(await _needed(client, index))
-    have = await asyncio.to_thread(lambda: {hashlib.sha256(blob).hexdigest(): blob for blob in known})
-    parts: dict[str, bytes] = {}
+    counts = dict(enumerate(listed["parts"]))
+    counts = {k: count for k, count in counts.items() if listed["sha256"][k] not in known[k : k + 1]}
+    count = client.progress(f"downloads {index.rpartition('/')[0]}", sum(counts.values()) * LARGEST)
+    with ExitStack() as stack:
+        files = {k: stack.enter_context(Blob(n * LARGEST, client.warn).file) for k, n in counts.items()}
 
-    async def read(key: str) -> None:
-        parts[key] = await _needed(client, key)
+        async def read(place: tuple[int, int]) -> None:
+            number, part = place
+            content = await _needed(client, f"{listed['folder']}/{number}.{part}")
+            files[number].seek(part * LARGEST)
+            count(files[number].write(content))
 
-    found = []
-    for number, (count, digest) in enumerate(zip(listed["parts"], listed["sha256"], strict=True)):
-        keys = [] if digest in have else [f"{listed['folder']}/{number}.{part}" for part in range(count)]
-        await each(read, keys, DOWNLOADS)
-        found.append(await asyncio.to_thread(trees.unpack, have.get(digest) or b"".join(map(parts.pop, keys))))
-    return found
+        await each(read, [(k, part) for k, n in counts.items() for part in range(n)], DOWNLOADS)
+        yield [files.get(k) for k in range(len(listed["parts"]))]
 
 
 async def _needed(client: Client, key: str) -> bytes:
-    content = await client.read(key)
+    content = await client.read_expected(key)
     if content is None:
         raise DamagedError(f"{client.store.url}: {key} is missing")
     return content
 
 
-async def write(client: Client, step: int, site: str, blobs: Sequence[bytes]) -> None:
+async def write(client: Client, step: int, site: str, blobs: Sequence[Blob]) -> None:
     """Write a snapshot, with one blob for each fragment."""
     await write_blobs(client, at("snapshots", step, site), at("parts", step, site), blobs)
 
 
-async def write_constants(client: Client, site: str, blob: bytes) -> None:
+async def load(
+    client: Client, step: int, site: str, anchors: Iterable[Anchor], lookup: Lookup, known: Sequence[str] = ()
+) -> None:
+    """Give anchors the state of a snapshot. ``known`` are the digests of their present states.
+
+    Raises:
+        DamagedError: a part is missing or damaged; the anchors stay as they are.
+    """
+    async with downloaded(client, at("snapshots", step, site), known) as files:
+        for anchor, file in zip(anchors, files, strict=True):
+            if file is not None:
+                await asyncio.to_thread(anchor.load_shared, file, lookup)
+
+
+async def write_constants(client: Client, site: str, content: bytes) -> None:
     """Write what an exported model needs besides the anchors."""
+    blob = await asyncio.to_thread(Blob.of, [content], client.warn)
+    del content
     await write_blobs(client, f"{CONSTANTS}/{site}", f"constant-parts/{site}", [blob])
+
+
+async def read_constants(client: Client) -> Any:
+    """Return what :func:`write_constants` has written; ``None`` if no site has completed that."""
+    for site in filter(SITE.fullmatch, await client.names(CONSTANTS)):
+        with suppress(DamagedError):
+            async with downloaded(client, f"{CONSTANTS}/{site}") as (file,):
+                assert file is not None
+                file.seek(0)
+                return await asyncio.to_thread(trees.unpack, file.read())
+    return None
 
 
 async def complete(client: Client, start: int) -> list[tuple[int, str]]:
@@ -77,7 +171,7 @@ async def complete(client: Client, start: int) -> list[tuple[int, str]]:
     named = [(step_of(name), name.partition("/")[2]) for name in await client.names("snapshots")]
     found = [(step, site) for step, site in named if step is not None and SITE.fullmatch(site)]
     if any(step == start for step, _ in found):
-        first = await read_record(client, start)
+        first = await read_record(client, start, expected=True)
         found = [(step, site) for step, site in found if step != start or (first and site == first.snapshot)]
     return sorted(found, reverse=True)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from lightning_dopt.sites import log
-from lightning_dopt.sites.log import Offer
+from lightning_dopt.sites.log import Offer, Record
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.sites.results import Result
 
@@ -91,4 +91,38 @@ class Standing:
             self.warn(
                 f"none of its last {self._in_a_row} changes was counted, {self.dropped:.0f} samples are lost: "
                 f"{advice if late else 'they were left out'}"
+            )
+
+
+class Company:
+    """Says which other sites join and leave, as the records show it.
+
+    Args:
+        number: Of this site.
+        period: Steps of a round. A site that has missed two has left.
+        say: Called with a line.
+    """
+
+    def __init__(self, number: int, period: int, say: Callable[[str], None]) -> None:
+        self.number, self.period, self.say = number, period, say
+        self._seen: dict[str, int] = {}
+        """The step of the last record with each name."""
+
+    def settle(self, record: Record) -> None:
+        """Read a record."""
+        others = [offer for offer in record.offers if offer.number != self.number and offer.problem != log.DAMAGED]
+        self._tell(record, {offer.name for offer in others} - self._seen.keys(), "joined")
+        self._seen |= {offer.name: record.step for offer in others}
+        gone = {name for name, step in self._seen.items() if record.step - step >= 2 * self.period}
+        ended = {offer.name for offer in others if offer.done}
+        self._tell(record, gone, "left")
+        self._tell(record, set() if record.last else ended, "ended")
+        self._seen = {name: step for name, step in self._seen.items() if name not in gone | ended}
+
+    def _tell(self, record: Record, names: set[str], what: str) -> None:
+        if names:
+            listed = ", ".join(sorted(names)[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+            self.say(
+                f"step {record.reached}: "
+                + (f"sites {listed} have {what}" if len(names) > 1 else f"site {listed} has {what}")
             )

@@ -7,7 +7,6 @@ import asyncio
 import json
 import math
 import os
-import secrets
 import sys
 import time
 from collections import Counter
@@ -15,7 +14,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
+from . import stopping
 from .client import Client, DamagedError, each
+from .credentials import OPTIONS_HELP, parse_options
 from .log import MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
 from .stores import check_url, open_store
 
@@ -56,8 +57,8 @@ async def connect(url: str, options: Mapping[str, Any] | None = None) -> tuple[C
 
 async def stop(client: Client) -> str:
     """Ask the sites to end after the round that is open."""
-    await client.write(f"{STOP}/{secrets.token_hex(4)}", b"{}")
-    return f"{client.store.url}: all sites end after the next round, and one writes the model for `dopt export`"
+    await stopping.request(client)
+    return f"{client.store.url}: all sites end after the next round; `dopt stop --undo` lets the run continue"
 
 
 async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> str:
@@ -189,18 +190,23 @@ def command(name: str, words: Sequence[str]) -> str:
         ValueError: bad input.
         OSError: the store cannot be reached.
     """
-    about = "Show a run of sites." if name == "status" else "End a run of sites after its next round, for good."
+    about = "Show a run of sites." if name == "status" else "End a run of sites after its next round."
     parser = _Parser(prog=f"dopt {name}", description=f"{about} A sealed run needs {SECRET}.")
     parser.add_argument("url", help="a folder, or s3://, gs:// or az:// with a bucket and a path")
     if name == "status":
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
         parser.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
+    else:
+        parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its sites start")
+    parser.add_argument("--store_options", help=OPTIONS_HELP)
     given = parser.parse_args(words)
     if name == "status" and given.rounds < 1:
         raise ValueError(f"--rounds={given.rounds}: must be at least 1")
 
     async def answer() -> str:
-        client, run = await connect(given.url)
+        client, run = await connect(given.url, parse_options(given.store_options))
+        if name == "stop" and given.undo:
+            return await stopping.undo(client)
         if name == "status" and given.plan:
             return str(run["plan_text"])
         return await (status(client, run, given.rounds) if name == "status" else stop(client))

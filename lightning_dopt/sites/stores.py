@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
+import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,12 +15,16 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from .credentials import settings
+
 SCHEMES = ("s3", "gs", "az")
 EXTRA = "pip install obstore boto3 safetensors cryptography"
+_DENIED = re.compile(r"AccessDenied|ExpiredToken|InvalidToken|TokenRefreshRequired|AuthorizationHeaderMalformed")
+"""Codes of wrong keys that come with another status than 401 or 403."""
 
 
 class RefusedError(OSError):
-    """The store refuses a request, and would refuse it again. Other ``OSError``s are retried."""
+    """The store refuses a request. At a site's start this means a wrong address or wrong keys, later a passing fault."""
 
 
 class NoCreateError(RefusedError):
@@ -29,6 +35,8 @@ class Store(ABC):
     """Objects by key. Keys are paths with ``/``; a reader sees an object whole or not at all."""
 
     url: str
+    witness: str | None = None
+    """The key of an object that is known to exist. While it is missing, the store is away."""
 
     @abstractmethod
     async def put(self, key: str, data: bytes) -> None:
@@ -96,6 +104,7 @@ class FolderStore(Store):
             with self._refusals():
                 return await asyncio.to_thread((self.root / key).read_bytes)
         except FileNotFoundError:
+            await asyncio.to_thread(self._require_mount)
             return None
 
     async def keys(self, folder: str) -> list[str]:
@@ -113,8 +122,9 @@ class FolderStore(Store):
     def _write(self, key: str, data: bytes, replace: bool) -> bool:
         path = self.root / key
         aside = path.with_name(f".{uuid.uuid4().hex}")
+        self._require_mount()
         with self._refusals():
-            path.parent.mkdir(parents=True, exist_ok=True)
+            self._make_folders(path.parent)
             try:
                 with aside.open("wb") as file:
                     file.write(data)
@@ -125,6 +135,18 @@ class FolderStore(Store):
                 return replace or self._link(aside, path)
             finally:
                 aside.unlink(missing_ok=True)
+
+    def _require_mount(self) -> None:
+        if self.witness is not None and not (self.root / self.witness).exists():
+            raise OSError(f"{self.witness} is missing; is the folder mounted?")
+
+    def _make_folders(self, folder: Path) -> None:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+        except FileExistsError as error:
+            if os.path.isfile(error.filename) or os.path.islink(error.filename):
+                raise
+            raise OSError(f"another site has just removed {error.filename}") from error
 
     def _link(self, aside: Path, path: Path) -> bool:
         try:
@@ -138,7 +160,13 @@ class FolderStore(Store):
         return True
 
     def _keys(self, folder: str) -> list[str]:
-        walk = os.walk(self.root / folder)
+        def failed(error: OSError) -> None:
+            if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                raise error
+
+        with self._refusals():
+            walk = list(os.walk(self.root / folder, onerror=failed))
+        self._require_mount()
         return [Path(inner, name).relative_to(self.root).as_posix() for inner, _, names in walk for name in names]
 
     def _lengths(self, folder: str) -> dict[str, int]:
@@ -172,8 +200,8 @@ class BucketStore(Store):
 
     Args:
         url: ``s3://``, ``gs://`` or ``az://``, with bucket and path.
-        options: Configuration of ``obstore``, such as ``endpoint`` and ``region``. It also reads the provider's usual
-            environment variables.
+        options: Settings of ``obstore`` and its client, such as ``endpoint`` and ``proxy_url``; its ``credential_provider``;
+            or the ``profile`` of AWS. It also reads the provider's usual environment variables.
 
     Raises:
         ImportError: ``obstore`` is not installed.
@@ -186,28 +214,33 @@ class BucketStore(Store):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         try:
             from obstore import exceptions
-            from obstore.store import from_url
         except ImportError as error:
             raise ImportError(f"{url}: buckets need obstore: {EXTRA}") from error
         if BucketStore._process not in (None, os.getpid()):  # requests would wait for threads that only the parent has
             raise RuntimeError(
                 f"{url}: a fork of a process that has used a bucket cannot use one; use start_method='spawn'"
             )
-        self.url, self._errors = url, exceptions
-        variables = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3", "AZURE_STORAGE_ENDPOINT")
-        endpoints = [*options.values(), *map(os.environ.get, variables)]
-        common = {"allow_http": any(str(value).startswith("http://") for value in endpoints)}
+        self.url, self._options, self._errors = url, options, exceptions
+        self._connect()
+
+    def _connect(self) -> None:
+        from obstore.store import from_url
+
+        self._connected, found = time.monotonic(), settings(self.url, self._options)
+        self._from_profile = found.from_profile
         # The default limit of 30 s for a request would fail on slow links. A stalled upload cannot be told from a slow one.
-        reading = {**common, "timeout": timedelta(hours=1), "read_timeout": timedelta(minutes=1)}
-        writing = {**common, "timeout": timedelta(minutes=10)}
+        reading = {"timeout": timedelta(hours=1), "read_timeout": timedelta(minutes=1)}
+        writing = {"timeout": timedelta(minutes=10)}
         make: Any = from_url
+        common = {"config": found.config, "credential_provider": found.provider, "retry_config": {"max_retries": 0}}
         try:
             self._reader, self._writer = (
-                make(url, config=dict(options), client_options=client, retry_config={"max_retries": 0})
-                for client in (reading, writing)
+                make(self.url, client_options=limits | found.client, **common) for limits in (reading, writing)
             )
-        except (exceptions.BaseError, ValueError, TypeError) as error:
-            raise ValueError(f"{url}, with the options {sorted(options)}: {_line(error)}") from error
+        except BaseException as error:
+            if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # of Rust
+                raise
+            raise ValueError(f"{self.url}, with the options {sorted(self._options)}: {_line(error)}") from error
 
     async def put(self, key: str, data: bytes) -> None:
         """See :class:`Store`."""
@@ -258,15 +291,22 @@ class BucketStore(Store):
         BucketStore._process, errors = os.getpid(), self._errors
         try:
             yield
-        except (errors.PermissionDeniedError, errors.UnauthenticatedError) as error:
-            raise RefusedError(
-                f"{self.url}: access is denied; check the keys and the region ({_line(error)})"
-            ) from error
         except (FileNotFoundError, errors.NotFoundError) as error:
-            raise RefusedError(f"{self.url}: there is no such bucket; create it first ({_line(error)})") from error
+            raise RefusedError(f"{self.url}: the bucket is not found; does it exist? ({_line(error)})") from error
         except errors.BaseError as error:
-            raise OSError(_line(error)) from error
+            denied = isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError)
+            if not (denied or _DENIED.search(str(error))):
+                raise OSError(_line(error)) from error
+            if self._from_profile and time.monotonic() - self._connected > 1.0:  # a tool may have written new keys
+                with contextlib.suppress(ValueError):
+                    self._connect()
+            advice = "check this host's clock" if "TimeTooSkewed" in str(error) else "check the keys, rights and region"
+            raise RefusedError(f"{self.url}: access is denied; {advice} ({_line(error)})") from error
 
 
 def _line(error: BaseException) -> str:
-    return (str(error).splitlines() or [type(error).__name__])[0][:300]
+    """Return an error in one line, with the store's own code and message first."""
+    text = str(error)
+    said = [found[1] for tag in ("Code", "Message") if (found := re.search(f"<{tag}>([^<]{{1,200}})</{tag}>", text))]
+    first = re.split(r"<\?xml|<Error>|\n", text)[0].rstrip(": ") or type(error).__name__
+    return " ".join(": ".join([*said, first if len(first) <= 300 else f"{first[:150]} ... {first[-150:]}"]).split())

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import IO, Any
 
 import torch
 from torch import Tensor
@@ -13,6 +13,19 @@ from lightning_dopt.sites.client import DamagedError
 from lightning_dopt.sites.stores import EXTRA
 
 _TREE = "tree"
+_TYPES = {
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+    "I64": torch.int64,
+    "I32": torch.int32,
+    "I16": torch.int16,
+    "I8": torch.int8,
+    "U8": torch.uint8,
+    "BOOL": torch.bool,
+}
+"""Of anchors and the states of outer optimizers, by their names in safetensors."""
 
 
 def _safetensors() -> Any:
@@ -47,6 +60,48 @@ def unpack(data: bytes) -> Any:
         return _rebuilt(json.loads(header["__metadata__"][_TREE]), tensors)
     except (library.SafetensorError, ValueError, KeyError, TypeError, RuntimeError) as error:
         raise DamagedError(f"no safetensors of a site: {error}") from error
+
+
+def stream(tree: Any) -> Iterator[bytes | memoryview]:
+    """:func:`pack` in chunks that are the memory of the tensors; the library would hold two copies of them all."""
+    tensors: dict[str, Tensor] = {}
+    header: dict[str, Any] = {"__metadata__": {_TREE: json.dumps(_flattened(tree, tensors, set()))}}
+    names, offset = {dtype: name for name, dtype in _TYPES.items()}, 0
+    ordered = sorted(tensors.items(), key=lambda pair: -pair[1].itemsize)  # so all are aligned
+    for name, tensor in ordered:
+        place = [offset, offset := offset + tensor.nbytes]
+        header[name] = {"dtype": names[tensor.dtype], "shape": list(tensor.shape), "data_offsets": place}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    yield len(text).to_bytes(8, "little") + text
+    yield from (_memory(tensor) for _, tensor in ordered)
+
+
+def read(file: IO[bytes]) -> Any:
+    """:func:`unpack` from a file straight into the tensors.
+
+    Raises:
+        DamagedError: it holds something else.
+    """
+    try:
+        file.seek(0)
+        length = int.from_bytes(file.read(8), "little")
+        header, tensors = json.loads(file.read(length)), {}
+        text = header.pop("__metadata__")[_TREE]
+        for name, about in header.items():
+            tensors[name] = torch.empty(about["shape"], dtype=_TYPES[about["dtype"]], device="cpu")
+            file.seek(8 + length + about["data_offsets"][0])
+            memory = _memory(tensors[name])
+            for start in range(0, len(memory), 2**23):
+                part = memory[start : start + 2**23]
+                part[:] = file.read(len(part))
+        return _rebuilt(json.loads(text), tensors)
+    except (ValueError, KeyError, TypeError, OverflowError) as error:
+        raise DamagedError(f"no safetensors of a site: {error}") from error
+
+
+def _memory(tensor: Tensor) -> memoryview:
+    return tensor.view(-1).view(torch.uint8).numpy().data
 
 
 def _flattened(tree: Any, tensors: dict[str, Tensor], seen: set[int]) -> Any:

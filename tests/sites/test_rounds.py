@@ -281,7 +281,7 @@ def test_a_dead_site_and_a_goodbye_cost_no_grace(monkeypatch):
         await dies(run)
         await run.sites["b"].leave()
 
-    assert seconds_with(dies)[0] < 205
+    assert seconds_with(dies)[0] < seconds_with(lambda run: run.site("b"))[0] < 206  # as next to a living one
     monkeypatch.setattr(closing, "BEATING_SITES", 0)
     after_goodbye = seconds_with(leaves)[0]
     assert after_goodbye < 205

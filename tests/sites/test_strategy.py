@@ -181,10 +181,12 @@ def test_a_joiner_takes_the_model_the_step_and_the_schedule_of_the_run(tmp_path)
     assert seen[0][1] == pytest.approx(0.1 * 0.9**6)
     assert torch.equal(seen[0][2], flat(first))
     assert made.callback_metrics["comm/skipped_steps"] == 6
-    late = Joins(seed=9)
-    alone(tmp_path, late, SLOW_LINK, max_steps=10)
+    with pytest.raises(ValueError, match=r"has ended at step 10, so site a has nothing to train; take another address"):
+        alone(tmp_path, Joins(seed=9), SLOW_LINK, max_steps=10)
     assert len(seen) == 4
-    assert torch.equal(flat(late), flat(made.lightning_module))
+    made.save_checkpoint(tmp_path / "end.ckpt")
+    alone(tmp_path, again := Joins(decay=0.9, seed=9), SLOW_LINK, ckpt=tmp_path / "end.ckpt", max_steps=10)
+    assert torch.equal(flat(again), flat(made.lightning_module))
 
 
 def test_a_slow_site_skips_steps_and_its_schedule_follows(tmp_path, monkeypatch):

@@ -25,5 +25,6 @@ def test_replicas_and_sites_keep_the_variances(tmp_path):
         strategies = [dopt.ReplicaStrategy(plan=plan) for plan in plans]
         return [variance_after(strategy, 3) for strategy in strategies]
 
-    for variance in on_ranks(job, 3)[0]:
+    (at_site,) = on_ranks(lambda _: variance_after(dopt.SiteStrategy(tmp_path, dopt.plans.diloco(2)), 1), 1)
+    for variance in [*on_ranks(job, 3)[0], at_site]:
         torch.testing.assert_close(variance, DEVIATIONS**2, rtol=0.2, atol=0)

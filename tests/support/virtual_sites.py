@@ -70,6 +70,7 @@ class Run:
     bucket: Bucket = field(default_factory=Bucket)
     seen: dict = field(default_factory=dict)
     warnings: list = field(default_factory=list)
+    said: list = field(default_factory=list)
     sites: dict = field(default_factory=dict)
     busy: dict = field(default_factory=dict)
     starts: int = 0
@@ -84,7 +85,12 @@ class Run:
         self.starts += 1
         options = Options(str(name), **self.options | options)
         return await joining.enter(
-            store or VirtualStore(self.bucket), options, self.plan, self.warnings.append, f"{self.starts:08x}"
+            store or VirtualStore(self.bucket),
+            options,
+            self.plan,
+            self.warnings.append,
+            f"{self.starts:08x}",
+            self.said.append,
         )
 
     async def site(self, name, store=None, seconds=1.0, samples=4, entry=None, train=None, steps=None, **options):

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt._memory import release_freed_memory as release_freed_memory
 from lightning_dopt.strategies.resume.tensors import each_once, with_entries
 
 
@@ -21,16 +20,6 @@ def copied(value: Any, device: str | None = None) -> Any:
 def snapshot(value: Any) -> Any:
     """Copy a state to the memory of the host, so that it can be written while training continues."""
     return _rebuilt(each_once(value, partial(_clone, "cpu")), with_entries)
-
-
-def release_freed_memory() -> None:
-    """Return the memory of freed copies to the system.
-
-    glibc keeps freed tensors of up to 32 MB that lie between live ones, and larger tensors, such as anchors, cannot use these gaps.
-    """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
-    if trim is not None:
-        trim(0)
 
 
 def _clone(device: str | None, tensor: Tensor) -> Tensor:

@@ -8,8 +8,9 @@ from torch import Tensor
 
 from lightning_dopt._patch import patched
 from lightning_dopt.lightning import Trainer
-from lightning_dopt.sites import trees
+from lightning_dopt.sites import pretrained, trees
 from lightning_dopt.strategies.sites import _private
+from lightning_dopt.strategies.sites.pretrained import Pretrained
 from lightning_dopt.strategies.sites.tensors import SiteTensors, whole
 
 EXPORT = "lightning_dopt.export"
@@ -29,16 +30,23 @@ def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
         state = plain
         aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
     rest: dict[str, Any] = {}
+    references: dict[str, Any] = {}
+    source, frozen = Pretrained(module), {id(parameter): name for name, parameter in module.named_parameters()}
     adapters_only = about is not None and about.get("kind") == "peft"
     for key, value in state.items():
         if key not in aliases and not adapters_only:
             gathered = whole(value) if isinstance(value, Tensor) else value
-            if tensors.leads:
-                rest[key] = gathered.cpu() if isinstance(gathered, Tensor) else gathered
+            if not tensors.leads:
+                continue
+            rest[key] = gathered.cpu() if isinstance(gathered, Tensor) else gathered
+            name = frozen.get(id(value)) if source.lasting else None
+            if name is not None and (reference := pretrained.reference(rest[key], name, source.lookup)):
+                references[key] = [name, reference, list(value.shape), str(rest.pop(key).dtype)]
     if not tensors.leads:
         return b""
     kinds = {key: [name, list(state[key].shape), str(state[key].dtype)] for key, name in aliases.items()}
-    return trees.pack({"about": about, "aliases": kinds, "rest": {k: v for k, v in rest.items() if _is_storable(v)}})
+    stored = {"about": about, "aliases": kinds, "rest": {k: v for k, v in rest.items() if _is_storable(v)}}
+    return trees.pack(stored | {"pretrained": references, "models": source.models})
 
 
 def _is_storable(value: Any) -> bool:

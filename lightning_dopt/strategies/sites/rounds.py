@@ -12,13 +12,12 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-import torch
 from torch import Tensor
 
-from lightning_dopt._random import key
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
+from lightning_dopt.sites import stopping
 from lightning_dopt.sites.joining import Entry
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import OWNER
@@ -28,9 +27,11 @@ from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.sites import _private
 from lightning_dopt.strategies.sites.constants import constants
-from lightning_dopt.strategies.sites.facts import shared_facts
+from lightning_dopt.strategies.sites.facts import learning_rates, shared_facts
+from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.sites.pretrained import Pretrained
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 from lightning_dopt.strategies.sites.writes import Writes
 
@@ -73,7 +74,13 @@ class SiteRounds(Callback):
         self.active = False
         """Whether the site has joined, and has not finished."""
         self._has_jumped = self._told = False
-        self._frozen = ""
+        self._entered = time.time()
+        self._validated: tuple[str, int] | None = None
+        """The last record and the step at the last validation."""
+        self._validates_own = False
+        """Whether validation has turned out to be more frequent than rounds."""
+        self._own_validated_at = -1
+        self._head = ""
         self._counted = self._planned = self._next_sync = -1
         self._samples: Tensor | float = 0.0
         self._loss: Tensor | float = 0.0
@@ -93,14 +100,15 @@ class SiteRounds(Callback):
 
     # ------------------------------------------------------------------ start
 
-    def join(self, saved: dict[str, Any] | None) -> None:
+    def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None]) -> None:
         """Load the run's model, or start the run from the module's, and move the Trainer to the run's step.
 
         Args:
             saved: From :meth:`own_state`, if training is resumed.
+            reseed: Gives this site random numbers of its own, by its number and first step.
 
         Raises:
-            ValueError: the run has another model, or is behind the checkpoint.
+            ValueError: the run has another model, is behind the checkpoint, or is another one that has ended.
         """
         trainer, leader = self.trainer, self.leader
         self.tensors = leader.tensors = tensors = SiteTensors(trainer.lightning_module)
@@ -108,8 +116,10 @@ class SiteRounds(Callback):
         self._copies = CopiesOfWeights(list(map(unwrap_optimizer, trainer.optimizers)))
         known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
         estimate = trainer.estimated_stepping_batches if known else math.inf
-        self._frozen_now = tensors.frozen_hash()
-        self._frozen = saved["frozen"] if saved else self._frozen_now  # such as a teacher, which has moved since
+        self._frozen = FrozenWeights(tensors, saved or {})
+        self._rates = (saved or {}).get("rates") or learning_rates(trainer)
+        self._validates_own = (saved or {}).get("validates_own", False)
+        more = {"facts": shared_facts(trainer), "digests": self._frozen.digests, "rates": self._rates}
         own = saved["own"] if saved else None
         if self.entry is not None:
             end = trainer.max_steps if trainer.max_steps > 0 else math.inf
@@ -118,18 +128,20 @@ class SiteRounds(Callback):
         present = tensors.present()
         self.writes = Writes(present[name] for name in tensors.parameters)
         with self._copies.following():
-            state = self._run(partial(self._join, own, trainer.global_step, shared_facts(trainer)))
+            state = self._run(partial(self._join, saved, trainer.global_step, more))
         self.writes.synced()
         self.active = True
         self._joined, self._waited_before = time.perf_counter(), self._ledger.entry(LABEL).stall_s
-        if state["created"]:
+        self._creator, self._stores_constants = state["creator"], state["stores_constants"]
+        if self._stores_constants:
             self._store_constants()
         began = 0 if state["step"] == state["start"] else state["step"]
         self.loaders.begin_at(saved["began"] if saved else began)
-        if not saved and (
-            self.loaders.number or began
-        ):  # dropout and streams, where all sites have called seed_everything
-            torch.manual_seed(key(int(torch.randint(2**62, (), device="cpu")), self.loaders.number, began))
+        number = self.loaders.number
+        # All sites may have called seed_everything, or resume from one checkpoint. Earlier releases saved no number.
+        owner = saved.get("number", number if state["is_old"] else 0) if saved else 0
+        if owner != number or (began and not saved):
+            reseed(number, began)
         self._follow(state)
 
     async def _restore_live(self, own: dict[str, Any] | None) -> None:
@@ -138,19 +150,50 @@ class SiteRounds(Callback):
             if fragment["live"]:
                 await self.leader.write(fragment["live"])
 
-    async def _join(self, own: dict[str, Any] | None, step: int, facts: dict[str, Any]) -> dict[str, Any]:
-        site = self.site
-        model = await site.join(self._frozen, step, own, facts)
+    async def _join(self, saved: dict[str, Any] | None, step: int, more: dict[str, Any]) -> dict[str, Any]:
+        site, module = self.site, self.trainer.lightning_module
+        own = saved["own"] if saved else None
+        model = await site.join(self._frozen.hash, step, own, more, lambda: Pretrained(module).lookup)
         url, name = site.client.store.url, site.options.name
+        is_ours = saved is not None and saved.get("run", model["creator"]) == model["creator"]
+        if site.ended and not (site.created or is_ours):
+            self._refuse_ended()
+        elif site.stopped or await stopping.is_requested(site.client):
+            rank_zero_warn(f"site {name}: the run was asked to stop; `dopt stop {url} --undo` lets it continue")
         if model["end"] != site.last_step and not site.ended:
             rank_zero_warn(
                 f"site {name} ends at step {site.last_step}, the run's first site at step {model['end']}, so their schedules "
                 "may differ; give all the same max_steps"
             )
+        if model.get("rates", self._rates) != self._rates:
+            rank_zero_warn(
+                f"site {name} has the learning rates {self._rates}, the run's first site {model['rates']}; their changes are "
+                "averaged all the same"
+            )
+        if site.created and saved is not None:
+            rank_zero_warn(
+                f"site {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
+            )
         where = "starts the run" if site.created else f"joins at step {site.step}"
-        ended = "; the run was stopped" if site.head.stopped else "; the run has ended" if site.ended else ""
+        ended = "; the run was stopped" if site.stopped else "; the run has ended" if site.ended else ""
         rank_zero_info(f"site {name}, number {site.member.number}, {where}: {url}{ended}")
-        return self._state() | {"created": site.created, "start": model["start"]}
+        is_first_again = site.member.number == 0 and site.head.step > model["start"] and not site.ended
+        died_early = is_first_again and await site.lacks_constants()
+        about = {"creator": model["creator"], "start": model["start"], "is_old": "facts" not in model}
+        return self._state() | about | {"stores_constants": site.created or died_early}
+
+    def _refuse_ended(self) -> None:
+        """A site with nothing to train returns the run's model only if the run has ended during its own start."""
+        site, url = self.site, self.site.client.store.url
+        state = "was stopped at" if site.stopped else "has ended at" if site.head.last else "is already at"
+        line = f"{url}: the run {state} step {site.head.reached}, so site {site.options.name} has nothing to train"
+        if site.head.time - 0.1 > self._entered:
+            rank_zero_warn(f"{line}, and returns the run's model")
+            return
+        more = f"`dopt stop {url} --undo`" if site.stopped else "a larger max_steps"
+        raise ValueError(
+            f"{line}; take another address for a new run, {more} to continue it, or `dopt export` for its model"
+        )
 
     def _store_constants(self) -> None:
         blob = constants(self.trainer, self.tensors)
@@ -215,6 +258,7 @@ class SiteRounds(Callback):
         with self._copies.following():
             state = self._run(make)
         self.writes.synced()
+        self._own_validated_at = -1
         self._ledger.stalled(LABEL, time.perf_counter() - began)
         self._tell_of_waiting()
         if state["spoiled"]:  # its moments are not finite either
@@ -254,12 +298,14 @@ class SiteRounds(Callback):
             "comm/skipped_steps": site.skipped,
             "comm/received_bytes": traffic.received,
         }
-        return {"step": site.step, "next": site.next_sync, "ended": site.ended, "spoiled": site.spoiled, "log": numbers}
+        place = {"step": site.step, "next": site.next_sync, "head": site.head.digest}
+        return place | {"ended": site.ended, "spoiled": site.spoiled, "log": numbers}
 
     def _follow(self, state: dict[str, Any]) -> None:
         trainer = self.trainer
         self._jump(state["step"] - trainer.global_step)
         self._next_sync, self._numbers = state["next"], state["log"]
+        self._head = state["head"]
         self._counted, self._since = trainer.global_step, time.perf_counter()
         at_limit = 0 < trainer.max_steps <= trainer.global_step or self._in_last_batch
         if state["ended"] and not at_limit:
@@ -295,28 +341,54 @@ class SiteRounds(Callback):
         return self.site.anchors() if self.leader.leads else {}
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Validate the run's model; the strategy restores this site's weights after all callbacks."""
-        if self.active and not self.tensors.shown:
+        """Validate the run's model; the strategy restores this site's weights after all callbacks.
+
+        If that would repeat a result, on which callbacks stop the run or lower its rate, the site's own weights are validated
+        from then on. Results of the two in turns could not be compared.
+        """
+        if not self.active or self.tensors.shown:
+            return
+        head, step = self._validated or ("", -1)
+        if head == self._head and step != trainer.global_step and not self._validates_own:
+            self._validates_own = True
+            rank_zero_warn(
+                f"{OWNER}: validation is more frequent than rounds, so from now on it takes this site's own weights instead of "
+                "the run's model, and so do the checkpoints that follow it"
+            )
+        self._validated = self._head, trainer.global_step
+        if self._validates_own:
+            self._own_validated_at = trainer.global_step
+        else:
             self.tensors.show(self.anchors())
             self.writes.mark()
+
+    @property
+    def module_is_as_validated(self) -> bool:
+        """Whether a checkpoint takes the module as it is, so that it holds the weights that its metrics are of."""
+        return self.tensors.shown or self._own_validated_at == self.trainer.global_step
 
     def after_validation(self) -> None:
         """Continue with the site's own weights, or with those that the user's code has written."""
         if self.active and self.tensors.hide():
             self.writes.continue_from_mark()
 
-    def own_state(self, collective: bool) -> dict[str, Any]:
+    def own_state(self, collective: bool, copies: bool = True) -> dict[str, Any]:
         """Return what a resumed site needs besides the run. Its weights and error feedback need all ranks."""
         own: list[dict[str, Any] | None] = [None]
 
         async def read() -> None:
-            own[0] = await self.site.state_dict()
+            own[0] = await self.site.state_dict(copies or self.tensors.shown)
 
         if collective and self.active:
             self._report_work()
             with self.tensors.own_weights():
                 self._run(read)
-        return {"frozen": self._frozen, "began": self.loaders.began, "own": own[0]}
+        place = {"run": self._creator, "number": self.loaders.number, "began": self.loaders.began}
+        return (
+            self._frozen.state_dict()
+            | place
+            | {"rates": self._rates, "validates_own": self._validates_own, "own": own[0]}
+        )
 
     # ------------------------------------------------------------------ end
 
@@ -329,14 +401,10 @@ class SiteRounds(Callback):
             self._store_constants()
         self._sync(self._finished)
         self.active = False
-        if self.tensors.frozen_hash() != self._frozen_now:
-            rank_zero_warn(
-                f"{OWNER}: parameters without a gradient have changed; they stay at this site, and `dopt export` of the run has "
-                "their first values"
-            )
+        self._frozen.warn_if_moved()
 
     async def _lacks_constants(self) -> bool:
-        return not self.site.created and await self.site.lacks_constants()
+        return not self._stores_constants and await self.site.lacks_constants()
 
     async def _finished(self) -> dict[str, Any]:
         await self.site.finish()

@@ -17,6 +17,7 @@ import torch
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_duration
 from lightning_dopt._part import as_part
+from lightning_dopt._random import key
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -40,6 +41,7 @@ from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume import ExactResume
+from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 from lightning_dopt.strategies.sharded import ShardedStrategy
 from lightning_dopt.strategies.sites.leader import Leader, StoppedError
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
@@ -66,6 +68,17 @@ class SiteResume(ExactResume):
         """See :class:`ExactResume`."""
         super().load_state(state, checkpoint)
         self.loaded = state.get("site")
+
+    def reseed(self, *numbers: int) -> None:
+        """Derive other random numbers from the present ones, or from those that a checkpoint is about to restore."""
+        state = self._pending
+        if state is not None:
+            set_rng_state(state["rng"])
+        seed = key(int(torch.randint(2**62, (), device="cpu")), *numbers)
+        torch.manual_seed(seed)
+        if state is not None:  # the order of the present epoch follows from its start
+            starts = {place: torch.Generator().manual_seed(key(seed, place)).get_state() for place in state["starts"]}
+            self._pending = {**state, "rng": rng_state(), "starts": starts}
 
 
 class AtSite(BaseStrategy):
@@ -150,9 +163,8 @@ class AtSite(BaseStrategy):
                 self._trial = tempfile.TemporaryDirectory()
                 url, options = self._trial.name, Options(options.name, shares=options.shares)
                 rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
-            entries.append(
-                await joining.enter(open_store(url, self.store_options), options, self.between, rank_zero_warn)
-            )
+            store = open_store(url, self.store_options)
+            entries.append(await joining.enter(store, options, self.between, rank_zero_warn, say=rank_zero_info))
             return entries[0].number
 
         self.site_number = self._run(enter)
@@ -177,7 +189,7 @@ class AtSite(BaseStrategy):
         super()._start_training()
         assert self._rounds is not None
         saved, self._resume.loaded = self._resume.loaded, None
-        self._rounds.join(saved)
+        self._rounds.join(saved, self._resume.reseed)
 
     def _warn_at_start(self) -> None:
         counted = self._trainer.lightning_module.automatic_optimization
@@ -220,11 +232,9 @@ class AtSite(BaseStrategy):
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The state dict of the run's model after the last round. Collective during ``fit``."""
         rounds = self._rounds
-        if rounds is None or not rounds.active or rounds.tensors.shown or not self._has_all_ranks:
+        if rounds is None or not rounds.active or rounds.module_is_as_validated or not self._has_all_ranks:
             return self._inner_state_dict()
-        with rounds.tensors.showing(rounds.anchors()):
-            state = self._inner_state_dict()
-            return {name: value.clone() if isinstance(value, torch.Tensor) else value for name, value in state.items()}
+        return rounds.tensors.copy_of(self._inner_state_dict, rounds.anchors())
 
     def _inner_state_dict(self) -> dict[str, Any]:
         return super().lightning_module_state_dict()
@@ -233,7 +243,7 @@ class AtSite(BaseStrategy):
         """Save the run's model, and in the file of rank 0 what only this site knows."""
         rounds = self._rounds
         if rounds is not None and rounds.active and "optimizer_states" in checkpoint:
-            self._resume.site = rounds.own_state(self._has_all_ranks)
+            self._resume.site = rounds.own_state(self._has_all_ranks, copies=not self.store.lends)
         try:
             super().save_checkpoint(checkpoint, filepath, storage_options)
         finally:
@@ -279,7 +289,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     Validation, checkpoints and the result of ``fit`` are the run's model after the last round. A site's weight follows its samples,
     or what the module's ``loss_count(batch)`` returns. With ``DOPT_SECRET`` in the environment every object is encrypted.
     Module and data module may have a method ``shared_facts()`` that returns JSON values by name, such as the classes. A site
-    with other values than the run's first is refused.
+    with other values than the run's first is refused. The weights that the module's ``pretrained_weights()`` returns by name, or
+    else those of its pretrained models of ``transformers``, are not uploaded at the start.
 
     Args:
         url: A folder, or ``s3://``, ``gs://`` or ``az://`` with a bucket and a path; ``None`` reads ``DOPT_STORE``.
@@ -287,7 +298,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
             ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link()``.
         inside: How the ranks of this site train: ``"ddp"`` averages gradients in every step, ``"sharded"`` is FSDP2.
         name: Of this site, unique among the running ones; ``None`` reads ``DOPT_SITE``, or takes the host's name.
-        min_sites: Sites that must have offered before this one closes a round.
+        min_sites: Sites that must have offered before this one closes a round; those that have ended count too.
         quorum: Part of the expected samples from which on a round waits only ``grace`` for the rest.
         grace: Seconds of that wait; ``None`` means a quarter of a round, and at least one second.
         shares: Divide the training samples into so many parts, of which each name claims one. ``None``: each site reads all of
@@ -296,7 +307,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: each averages some pieces for the others, so that
             its traffic does not grow with the number of sites. ``"auto"`` takes the faster.
         pace: Whether a slow site skips steps, so that rounds do not wait for it.
-        store_options: For ``obstore``, such as ``endpoint`` and ``region``. It reads keys from the usual environment variables.
+        store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
+            Keys also come from the usual environment variables and files.
         sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.
         timeout: How long failing requests are repeated, and ranks of this site wait for each other; a number means seconds.
         process_group_backend: See ``DDPStrategy``.

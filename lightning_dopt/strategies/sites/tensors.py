@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -126,19 +125,6 @@ class SiteTensors:
                 outside.count_broadcast(sent.nbytes, 0)
             part.copy_(sent)
 
-    def frozen_hash(self) -> str:
-        """Return a hash of the parameters that are not trained, on rank 0. It is the same in float32 and bfloat16."""
-        self._reshard()
-        digest = hashlib.sha256()
-        for name, parameter in self.module.named_parameters():
-            if name not in self.parameters:
-                values = local(whole(parameter))
-                if self.leads:
-                    values = values.to(torch.bfloat16) if values.is_floating_point() else values
-                    digest.update(name.encode())
-                    digest.update(values.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-        return digest.hexdigest()
-
     # ------------------------------------------------------------------ other weights for a while
 
     @property
@@ -192,14 +178,32 @@ class SiteTensors:
             away[name] = local(present[name]).to("cpu", copy=True)
             local(present[name]).copy_(values)
 
-    @contextmanager
-    def showing(self, values: Mapping[str, Tensor]) -> Iterator[None]:
-        """:meth:`show` within a block that does not write weights."""
+    def copy_of(self, state_dict: Callable[[], dict[str, Any]], values: Mapping[str, Tensor]) -> dict[str, Any]:
+        """Return a copy of the ``state_dict`` that the module has with the ``values`` of rank 0.
+
+        Each tensor of the site returns as soon as it is copied, so both together take the memory of one model.
+        """
         self.show(values)
         try:
-            yield
+            state, present, own = dict(state_dict()), self.present(), self._own or {}
+            names = {place: name for name, tensor in present.items() if (place := _place(tensor))}
+            keys: dict[str | None, list[str]] = {}
+            for key, value in state.items():
+                if isinstance(value, Tensor):
+                    keys.setdefault(names.get(_place(value) or (0, 0)), []).append(key)
+            for name in sorted(keys, key=lambda name: name in own):  # views of trained tensors are among the first
+                is_constant = name not in own and isinstance(present.get(name or ""), nn.Parameter)
+                state |= {key: state[key].clone() for key in keys[name] if not is_constant}
+                if name is not None and name in own:
+                    local(present[name]).copy_(own.pop(name))
+            return state
         finally:
             self.hide(agree=False)
+
+
+def _place(tensor: Any) -> tuple[int, int] | None:
+    part = tensor.to_local() if is_sharded(tensor) else tensor
+    return (part.data_ptr(), part.numel()) if part.layout == torch.strided and part.numel() else None
 
 
 def _on_any_rank(value: bool) -> bool:

@@ -1,0 +1,75 @@
+"""Weights that every site can load itself. The store holds only their digests."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+Lookup = Callable[[str], Tensor | None]
+"""Gives the pretrained value of a parameter by its name in the module, if there is one. It may load a model first."""
+
+
+def nothing(name: str) -> None:
+    """The :data:`Lookup` without pretrained weights."""
+
+
+def reference(values: Tensor, name: str, lookup: Lookup) -> list[str] | None:
+    """Return what is stored instead of values that equal the pretrained ones: the type they were rounded to, and a digest."""
+    given = lookup(name)
+    if given is None or given.shape != values.shape or not (given.is_floating_point() and values.is_floating_point()):
+        return None
+    for dtype in (given.dtype, torch.float32, torch.bfloat16, torch.float16):
+        if torch.equal(given.to("cpu", dtype).to(values.dtype), values):
+            return [str(dtype).removeprefix("torch."), _digest(given.to("cpu", dtype))]
+    return None
+
+
+def resolve(name: str, stored: Sequence[str], lookups: Iterable[Lookup]) -> Tensor:
+    """Return the values that a :func:`reference` stands for, from the first lookup that has them.
+
+    Raises:
+        ValueError: none has.
+    """
+    dtype, digest = getattr(torch, stored[0]), stored[1]
+    for lookup in lookups:
+        if (given := lookup(name)) is not None and _digest(values := given.to("cpu", dtype)) == digest:
+            return values
+    raise ValueError(
+        f"the run began with pretrained weights, which its store does not hold, and {name!r} is missing or another here; load "
+        "the same model, or give `dopt export` the run's --config"
+    )
+
+
+def _digest(values: Tensor) -> str:
+    return hashlib.sha256(values.detach().contiguous().view(-1).view(torch.uint8).numpy().data).hexdigest()
+
+
+def from_transformers(models: Sequence[Mapping[str, Any]], download: bool) -> Lookup:
+    """Return the lookup in models of ``transformers``, each with its ``prefix``, ``class``, ``name`` and ``revision``."""
+
+    @cache
+    def weights(number: int) -> Mapping[str, Tensor]:
+        import transformers
+
+        about = models[number]
+        renamed = tuple(map(int, transformers.__version__.split(".")[:2])) >= (4, 56)
+        options = {"dtype" if renamed else "torch_dtype": "auto", "local_files_only": not download}
+        try:
+            with torch.random.fork_rng(devices=[]):  # new heads are drawn
+                kind = getattr(transformers, about["class"])
+                return dict(kind.from_pretrained(about["name"], revision=about["revision"], **options).state_dict())
+        except (OSError, ValueError, RuntimeError, TypeError, AttributeError):  # such as a model made from its config
+            return {}
+
+    def lookup(name: str) -> Tensor | None:
+        for number, about in enumerate(models):
+            if name.startswith(about["prefix"]) and not any(part in name for part in ("lora_", "modules_to_save")):
+                return weights(number).get(name.removeprefix(about["prefix"]).replace(".base_layer.", "."))
+        return None
+
+    return lookup

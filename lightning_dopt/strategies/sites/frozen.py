@@ -1,0 +1,100 @@
+"""The weights that sites do not exchange, and must therefore have alike: frozen parameters, and quantized weights."""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.strategies.sites.tensors import SiteTensors, local, whole
+
+
+class FrozenWeights:
+    """Digests of the module's frozen weights, on rank 0. They are the same in float32 and bfloat16. Creating it is collective.
+
+    A tensor that had changed when a checkpoint was saved, such as a teacher's, keeps the digest that it began with.
+
+    Args:
+        tensors: Of the module, after a checkpoint was loaded.
+        saved: From :meth:`state_dict`, if training is resumed.
+    """
+
+    def __init__(self, tensors: SiteTensors, saved: Mapping[str, Any]) -> None:
+        self._tensors, self._moved = tensors, set(saved.get("moved", ()))
+        present = tensors.present()
+        self._parameters = [name for name, _ in tensors.module.named_parameters() if name not in tensors.parameters]
+        codes = [name for name, buffer in tensors.module.named_buffers() if _holds_codes(buffer)]
+        self._at_start = self._checksums([*self._parameters, *codes])
+        self.digests: dict[str, int] = {}
+        """By name."""
+        total = hashlib.sha256()
+        for name in self._at_start:
+            values = whole(present[name])
+            if tensors.leads:
+                self.digests[name] = zlib.crc32(data := _bytes(values))
+                if name not in codes:
+                    total.update(name.encode())
+                    total.update(data)
+        self.digests |= {name: zlib.crc32(_bytes(t.dequantize())) for name, t in _packed(tensors.module.state_dict())}
+        first = saved.get("digests", {})
+        self.digests |= {name: first[name] for name in self._moved if name in self.digests and name in first}
+        self.hash: str = total.hexdigest()
+        """Of all parameters, by which runs of earlier releases know them."""
+        if "digests" in saved:
+            self.hash = saved["frozen"] if first == self.digests else self.hash
+        elif saved and tensors.leads and saved["frozen"] != self.hash:
+            self.hash = saved["frozen"]
+            rank_zero_warn(
+                f"{OWNER}: the frozen weights are not those that this site began with. Unless your code changes them, as of a "
+                "teacher, stop it and load the run's"
+            )
+
+    def _checksums(self, names: list[str]) -> dict[str, int]:
+        present = self._tensors.present()
+        names = [name for name in names if name in present]
+        return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
+
+    def moved(self) -> set[str]:
+        """Return the names of those that have changed on this rank since the start."""
+        return {name for name, now in self._checksums(list(self._at_start)).items() if now != self._at_start[name]}
+
+    def warn_if_moved(self) -> None:
+        """Tell the user if parameters have changed."""
+        if self._tensors.leads and not self.moved().isdisjoint(self._parameters):
+            rank_zero_warn(
+                f"{OWNER}: parameters without a gradient have changed; they stay at this site, and `dopt export` of the run has "
+                "their first values"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a checkpoint of rank 0 holds of it. Not collective."""
+        moved = self._moved | self.moved() if self._tensors.leads else ()
+        return {"frozen": self.hash, "digests": self.digests, "moved": sorted(moved)}
+
+
+def _holds_codes(buffer: Tensor) -> bool:
+    """Counters and indices, which have 64 bits, and flags may differ between sites."""
+    inexact = buffer.is_floating_point() or buffer.is_complex()
+    narrow = buffer.itemsize == 1 if inexact else buffer.itemsize <= 4 and buffer.dtype != torch.bool
+    return narrow and buffer.numel() > 1 and not buffer.is_quantized
+
+
+def _packed(state: Mapping[str, Any]) -> Iterator[tuple[str, Tensor]]:
+    """The weights of torch's quantized modules, which are neither parameters nor buffers."""
+    for name, value in state.items():
+        tensor = value[0] if isinstance(value, tuple) and value else value
+        if isinstance(tensor, Tensor) and tensor.is_quantized:
+            yield name, tensor
+
+
+def _bytes(tensor: Tensor) -> memoryview:
+    values = local(tensor)
+    values = values.to(torch.bfloat16) if values.is_floating_point() else values
+    return values.cpu().contiguous().view(-1).view(torch.uint8).numpy().data

@@ -1,0 +1,48 @@
+"""Which weights of a module are pretrained, so that sites need not upload them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
+
+from torch import Tensor, nn
+
+from lightning_dopt.sites.pretrained import from_transformers
+
+
+class Pretrained:
+    """The result of the module's ``pretrained_weights()``, or else the weights of its models of ``transformers``.
+
+    They are loaded when the first one is asked for, and kept as long as this object.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        hook: Any = getattr(module, "pretrained_weights", None)
+        self.models = [] if hook is not None else _models(module)
+        """Where an export finds them."""
+        self.lasting = not any(os.path.isdir(model["name"]) for model in self.models)
+        """Whether the export of a finished run may depend on them; a folder may be gone by then."""
+        self.lookup = from_transformers(self.models, download=False)
+        if hook is not None:
+            weights = cache(hook)
+
+            def lookup(name: str) -> Tensor | None:
+                given: Mapping[str, Tensor] = weights()
+                return given.get(name)
+
+            self.lookup = lookup
+
+
+def _models(module: nn.Module) -> list[dict[str, Any]]:
+    """Describe the outermost models of ``transformers`` that have a name."""
+    found: list[dict[str, Any]] = []
+    for path, part in module.named_modules():
+        kinds = [kind for kind in type(part).__mro__ if kind.__module__.startswith("transformers.models.")]
+        name = str(getattr(part, "name_or_path", "") or "") if kinds else ""
+        if name and not any(path.startswith(model["prefix"]) for model in found):
+            place = os.path.abspath(name) if os.path.isdir(name) else name
+            revision = getattr(part.config, "_commit_hash", None) or "main"
+            found.append({"prefix": f"{path}.", "class": kinds[0].__name__, "name": place, "revision": revision})
+    return found
