@@ -5,11 +5,12 @@ from __future__ import annotations
 import http.client
 import os
 import shutil
-import socket
 import subprocess
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from importlib.util import find_spec
+
+from tests.support.ports import free_port
 
 WEED = os.environ.get("DOPT_WEED") or shutil.which("weed")
 MISSING = None if WEED and find_spec("obstore") else "needs obstore, and SeaweedFS: `weed` on the path or in DOPT_WEED"
@@ -47,9 +48,7 @@ def _status(port, method, path, timeout=5):
 @contextmanager
 def server(folder):
     """Yield the port of a server with the bucket :data:`BUCKET`."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in _PORTS]
-        ports = {name: held.getsockname()[1] for name, held in zip(_PORTS, sockets, strict=True)}
+    ports = {name: free_port() for name in _PORTS}
     folder.mkdir(parents=True, exist_ok=True)
     command = [
         WEED,
