@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 """The version of ``lightning_dopt``, where ``dopt --version`` finds it without torch."""
 
 LIST = Path(__file__).with_name("list.txt")
