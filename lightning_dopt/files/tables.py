@@ -29,13 +29,16 @@ class Table:
     """Whether the last line read so far has a line end. The file of a killed program may have none."""
 
 
-def read_table(file: File, is_header: Callable[[list[str]], object], encoding: str | None = None) -> Table:
+def read_table(
+    file: File, is_header: Callable[[list[str]], object], encoding: str | None = None, *, keep_spaces: bool = False
+) -> Table:
     """Open a table with commas, semicolons, tabs or bars; titles may stand above its header.
 
     Args:
         file: See :func:`lines`.
         is_header: Recognizes the header by its names. If no line is recognized, the first one is returned as the header.
         encoding: See :func:`lines`.
+        keep_spaces: Spaces around a cell belong to it, as in code, unless the header shows that the table is padded with them.
 
     Raises:
         FileError: as :func:`lines`, or a quote is not closed; also while the rows are read.
@@ -58,7 +61,10 @@ def read_table(file: File, is_header: Callable[[list[str]], object], encoding: s
             break
     number, delimiter, header = tried[0] if tried else (len(head), ",", [])
     table = Table(header, number, delimiter, iter(()))
-    table.rows = _rows(file, table, chain(head[number:], rest))
+    padded = bool(header) and any(pad in head[number - 1] for pad in (f" {delimiter}", f"{delimiter} "))
+    table.rows = _rows(file, table, chain(head[number:], rest), keep_spaces and not padded)
+    if keep_spaces and padded:
+        table.rows = ((line, [cell.strip(" ") for cell in cells]) for line, cells in table.rows)
     return table
 
 
@@ -67,8 +73,11 @@ def split(line: str, delimiter: str) -> list[str]:
     return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])]
 
 
-def _rows(file: File, table: Table, rest: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
+def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> Iterator[tuple[int, list[str]]]:
+    row: list[str] = []
+
     def noted(line: str) -> str:
+        row.append(line)
         table.ends_line = line.endswith("\n")
         return line
 
@@ -78,8 +87,15 @@ def _rows(file: File, table: Table, rest: Iterable[str]) -> Iterator[tuple[int, 
         for cells in reader:
             repeats = cells and cells[0].strip() == table.header[0] and [c.strip() for c in cells] == table.header
             if "".join(cells).strip() and not repeats:
-                yield number, cells
+                yield number, _with_spaces(cells, row, table.delimiter) if keep_spaces else cells
+            row.clear()
             number = table.line + reader.line_num + 1
     except csv.Error as error:
         kind = CutOffError if not table.ends_line and number == table.line + reader.line_num else FileError
         raise kind(f"{file}, line {number}: a quote is not closed, or not doubled in a text ({error})") from error
+
+
+def _with_spaces(cells: list[str], row: list[str], delimiter: str) -> list[str]:
+    """Read the lines of a row again with the spaces that its cells begin with, unless they stand before quotes."""
+    typed = next(csv.reader(row, delimiter=delimiter))
+    return typed if [cell.lstrip(" ") for cell in typed] == [cell.lstrip(" ") for cell in cells] else cells
