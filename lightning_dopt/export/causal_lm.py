@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 import tempfile
 import zipfile
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +18,22 @@ ADAPTER = "default"
 """The name that ``peft`` gives a model's only adapter."""
 
 
-def load(name: str, lora: int = 0, dtype: str = "float32") -> Any:
+def load(
+    name: str,
+    lora: int = 0,
+    dtype: str = "float32",
+    *,
+    attention: str | None = None,
+    check: Callable[[Mapping[str, Any]], None] | None = None,
+) -> Any:
     """Load a pretrained model; equal arguments give equal weights in every process.
 
     Args:
         name: On the hub, or a folder.
         lora: Rank of LoRA adapters in all linear layers of the blocks; all other weights are then frozen. 0 adds none.
         dtype: Of the pretrained weights. Adapters are float32.
+        attention: The ``attn_implementation`` of ``transformers``; ``None`` lets it choose.
+        check: Gets the report of ``transformers`` with ``missing_keys`` and ``unexpected_keys``, and may raise.
     """
     import transformers
 
@@ -30,7 +41,11 @@ def load(name: str, lora: int = 0, dtype: str = "float32") -> Any:
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
         options = {"dtype" if renamed else "torch_dtype": getattr(torch, dtype)}
-        model = transformers.AutoModelForCausalLM.from_pretrained(name, trust_remote_code=False, **options)
+        options |= {} if attention is None else {"attn_implementation": attention}
+        auto: Any = transformers.AutoModelForCausalLM
+        model, report = auto.from_pretrained(name, trust_remote_code=False, output_loading_info=True, **options)
+        if check is not None:
+            check(report)
         if lora:
             _add_adapters(model, lora, os.path.abspath(name) if os.path.isdir(name) else name)
     return model
@@ -55,28 +70,31 @@ def _add_adapters(model: Any, rank: int, base: str) -> None:
             parameter.data = parameter.data.float()
 
 
-def describe(model: Any, tokenizer: Any = None, *, prefix: str = "model.") -> dict[str, Any]:
+def describe(model: Any, tokenizer: Any = None, *, prefix: str = "model.", files: Iterable[str] = ()) -> dict[str, Any]:
     """Return what ``dopt export`` needs besides the weights, for ``checkpoint["lightning_dopt.export"]``.
 
     Args:
         model: A model of ``transformers``, with or without one adapter of ``peft``.
         tokenizer: Is exported with it.
         prefix: Of the model's entries in the state dict of the ``LightningModule``.
+        files: Are exported with it, such as the settings of a processor of pictures.
     """
     adapter = getattr(model, "peft_config", {}).get(ADAPTER)
     with tempfile.TemporaryDirectory() as folder:
+        for file in files:
+            shutil.copyfile(file, Path(folder, Path(file).name))
         if tokenizer is not None:
             tokenizer.save_pretrained(folder)
         (model.config if adapter is None else adapter).save_pretrained(folder)
         if adapter is None and model.can_generate():
             model.generation_config.to_json_file(Path(folder, "generation_config.json"))
-        files = _zipped(Path(folder))
+        packed = _zipped(Path(folder))
     if adapter is not None:
         trained = (name for name, parameter in model.named_parameters() if parameter.requires_grad)
         others = [name for name in trained if ADAPTER not in name.split(".")]  # such as biases
-        return {"kind": "peft", "prefix": prefix, "files": files, "also_trained": others}
+        return {"kind": "peft", "prefix": prefix, "files": packed, "also_trained": others}
     kind = next(cls for cls in type(model).__mro__ if cls.__module__.startswith("transformers."))
-    return {"kind": "transformers", "prefix": prefix, "files": files, "class": kind.__name__}
+    return {"kind": "transformers", "prefix": prefix, "files": packed, "class": kind.__name__}
 
 
 def _zipped(folder: Path) -> Tensor:

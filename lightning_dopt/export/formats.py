@@ -56,14 +56,31 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
     kind = getattr(transformers, about["class"], None)
     if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
         raise ValueError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
+    model = _tied(kind, config, state)
+    if not all(
+        torch.equal(value, state[name]) for name, value in model.state_dict().items() if _replaced(value, state[name])
+    ):
+        # The configuration ties the head to the embeddings, but the model was loaded and trained with its own.
+        config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
+        model = _tied(kind, config, state)
+    generation = folder / "generation_config.json"
+    settings = generation.read_bytes() if generation.exists() else None
+    model.save_pretrained(folder)
+    if settings is not None:  # as they are: save_pretrained refuses some that from_pretrained takes
+        generation.write_bytes(settings)
+    return f"transformers.{about['class']}.from_pretrained(FOLDER)"
+
+
+def _tied(kind: Any, config: Any, state: State) -> Any:
     with torch.device("meta"):
-        model: Any = kind(config)
+        model = kind(config)
     _assign(model, state)
     model.tie_weights()
-    if (folder / "generation_config.json").exists():
-        model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
-    model.save_pretrained(folder)
-    return f"transformers.{about['class']}.from_pretrained(FOLDER)"
+    return model
+
+
+def _replaced(value: Any, saved: Any) -> bool:
+    return isinstance(value, Tensor) and value.data_ptr() != saved.data_ptr()
 
 
 def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
@@ -87,7 +104,7 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
 def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
     import timm
 
-    arguments = {"in_chans": about["in_chans"], **about.get("model_args", {})}
+    arguments = {**about.get("source_args", {}), "in_chans": about["in_chans"], **about.get("model_args", {})}
     name = about["name"].partition(".")[0] if ":" not in about["name"] else about["pretrained_cfg"]["architecture"]
     with torch.device("meta"):
         model = timm.create_model(name, num_classes=about["num_classes"], **arguments)
@@ -103,6 +120,7 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         "label_names": list(about["label_names"]),
         "model_args": arguments,
         "pretrained_cfg": settings,
+        **({"bits": about["bits"]} if "bits" in about else {}),  # timm refuses other keys in pretrained_cfg
     }
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     _save(state, folder / "model.safetensors")
