@@ -10,13 +10,13 @@ import json
 import os
 import tempfile
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import peft
 import torch
 import transformers
 from lightning_dopt.recipes.llm.finetune import TextData
+from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from torch.nn import functional
 
 from benchmarks.tables import RESULTS
@@ -43,7 +43,7 @@ def dopt(words: str, folder: str) -> None:
 
 def held_out_loss(model: Any, tokenizer: Any) -> str:
     """In nats for each token of the answers."""
-    _, val = TextData()._read(SimpleNamespace(max_context=1024, tokenizer=tokenizer))
+    _, val = TextData()._read(Tokenization("", tokenizer, 1024))
     total = 0.0
     with torch.no_grad():
         for inputs, targets in (val[k] for k in range(len(val))):

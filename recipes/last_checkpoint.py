@@ -58,4 +58,4 @@ class LastCheckpoint(ModelCheckpoint):
     def _save(self, trainer: Trainer) -> None:
         if not trainer.fast_dev_run:
             self.last_model_path = os.path.join(str(self.dirpath), "last.ckpt")
-            trainer.save_checkpoint(self.last_model_path)
+            trainer.save_checkpoint(self.last_model_path, weights_only=False)

@@ -36,6 +36,7 @@ train at sites that share only a bucket or a folder
   dopt export URL FOLDER                       its model
 
 look before you train
+  dopt data -c RECIPE --data.path PATH         what it would train on: splits, columns or classes, examples
   dopt tune -c FILE.yaml                       which method to take: measures links and steps, trains nothing
   dopt tune -n N --parameters 7B --mbit 20     the same from numbers
   dopt list [GROUP | --all]                    methods with their papers, topologies, codecs and other components
@@ -56,6 +57,7 @@ LIGHTNING = ("fit", "validate", "test", "predict")
 COMMANDS = (
     *LIGHTNING,
     "list",
+    "data",
     "describe",
     "simulate",
     "topology",

@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Sequence
 
 from lightning_dopt.cli.audit import audit_method
+from lightning_dopt.cli.data import data
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.cli.export import export
 from lightning_dopt.cli.parsers import one_line
@@ -24,6 +25,7 @@ __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command
 
 _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "audit": audit_method,
+    "data": data,
     "describe": describe,
     "export": export,
     "report": report,

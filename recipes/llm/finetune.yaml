@@ -13,7 +13,6 @@ trainer:
   accelerator: auto
   devices: auto
   strategy: slow_link
-  max_epochs: 3
   num_sanity_val_steps: 0
   log_every_n_steps: 10
   logger:
@@ -27,6 +26,7 @@ model:
   init_args:
     name: HuggingFaceTB/SmolLM2-135M-Instruct
     lora: 0  # such as 8: trains and sends adapters only
+    default_epochs: 3  # unless the trainer has max_epochs or max_steps
 data:
   class_path: lightning_dopt.recipes.llm.finetune.TextData
   init_args:

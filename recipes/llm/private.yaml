@@ -1,8 +1,8 @@
 # Fine-tune LoRA adapters with differential privacy: no rank and no reader of the model learns much about one example.
 # Command:   dopt fit -c llm/private --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
-#            (needs pip install "lightning_dopt[finetune,privacy]")
+#            (needs the extra finetune, and pip install opacus)
 # Two ranks: as with llm/finetune; each site names its own --data.path
-# Budget:    the noise is chosen so that --trainer.max_steps steps spend max_epsilon; delta must be below 1 / examples
+# Budget:    the noise is chosen so that the steps of the run spend max_epsilon; delta must be below 1 / examples
 # Export:    dopt export runs/llm_private/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
 # Expected:  val/loss falls, with few examples far less than without noise; privacy/epsilon ends just below 8
@@ -13,7 +13,6 @@ trainer:
   accelerator: auto
   devices: auto
   strategy: slow_link
-  max_steps: 48
   num_sanity_val_steps: 0
   log_every_n_steps: 4
   logger:
@@ -36,6 +35,7 @@ model:
     name: HuggingFaceTB/SmolLM2-135M-Instruct
     lora: 1  # every trained element gets noise
     lr: 0.015  # Adam divides by the noise, which leaves a small part of this rate for the signal
+    default_steps: 48  # unless the trainer has max_epochs or max_steps
 data:
   class_path: lightning_dopt.recipes.llm.finetune.TextData
   init_args:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Literal
 
 import timm
 import torch
-from lightning.pytorch import LightningModule
 from timm.data import resolve_data_config
 from torch import Tensor, nn
 from torch.nn import functional
@@ -21,12 +21,14 @@ from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from ..length import WholeRun
 from ..rates import planned_factor, rate_factor
 from ..sites import InputError, on_every_rank
 from .pictures import IGNORED, PictureFolder
+from .reading import FULL_BITS
 
 
-class Finetune(LightningModule):
+class Finetune(WholeRun):
     """Fine-tunes a timm model on a :class:`PictureFolder` with a linear warm-up and a cosine decay.
 
     Logs ``train/loss`` and, over all sites, ``val/loss`` and ``val/acc``. The network is built once the classes are known: in
@@ -44,6 +46,7 @@ class Finetune(LightningModule):
         pretrained: ``False`` starts from random weights.
         model_args: Further arguments of ``timm.create_model``, such as ``{drop_path_rate: 0.1}``.
         seed: Seed of the new weights, which are so equal on all ranks.
+        default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
     """
 
     model: nn.Module
@@ -62,8 +65,9 @@ class Finetune(LightningModule):
         pretrained: bool = True,
         model_args: dict[str, Any] | None = None,
         seed: int = 0,
+        default_epochs: int | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(default_epochs)
         owner = type(self).__name__
         self.save_hyperparameters()
         self.name, self.model_args = _timm_name(name), dict(model_args or {})
@@ -79,6 +83,26 @@ class Finetune(LightningModule):
         """The class of each logit."""
         self.data_config: dict[str, Any] = {}
         """How pictures are prepared, as arguments of ``timm.data.create_transform``."""
+        self.bits = FULL_BITS
+        """The bits of white in pictures with more than 8."""
+        self._source_args: dict[str, Any] = {}
+
+    @classmethod
+    def without_weights(cls, **arguments: Any) -> Finetune:
+        """Return what :meth:`PictureFolder.preview` needs of the module with these arguments."""
+        return cls(**arguments | {"pretrained": False})
+
+    def input_for(self, data: PictureFolder) -> dict[str, Any]:
+        """Build the network with random weights, and return its :attr:`data_config`."""
+        self._build(data.classes, data.channels, pretrained=False)
+        return self.data_config
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return what all ranks and sites must agree on, besides the weights."""
+        return {
+            "the preparation of pictures (--model.image_size, --data.channels)": self.data_config,
+            "--data.bits": self.bits,
+        }
 
     def setup(self, stage: str) -> None:
         """Build the network for the classes and channels of the data, unless there is one. Collective."""
@@ -90,6 +114,7 @@ class Finetune(LightningModule):
                 f"{type(self).__name__} takes its classes from a PictureFolder: pass one as the data module"
             )
         on_every_rank(self.trainer, lambda: self._build(data.classes, data.channels, self.pretrained))
+        self.bits = data.bits
         normalizes_batches = any(getattr(module, "track_running_stats", False) for module in self.modules())
         if stage == "fit" and data.sites_differ and normalizes_batches and not self.freeze_statistics:
             rank_zero_warn(
@@ -110,6 +135,7 @@ class Finetune(LightningModule):
 
         try:
             model = create()
+            self._source_args = _source_args(self.name)
             config = config or self._config(model, channels)
             if config.get("fixed_input_size") and self.image_size and "img_size" not in self.model_args:
                 self.model_args["img_size"] = self.image_size  # timm resizes the embedding of positions
@@ -175,12 +201,24 @@ class Finetune(LightningModule):
         """The same for the folder ``test``."""
         self._evaluate("test", *batch)
 
+    def validation_metrics(self, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
+        """See :class:`WholeRun`."""
+        for batch in batches:
+            self._measure(*batch)
+        metrics = {"val/loss": self.loss.compute(), "val/acc": self.accuracy.compute()}
+        self.loss.reset()
+        self.accuracy.reset()
+        return metrics
+
     def _evaluate(self, split: str, images: Tensor, labels: Tensor) -> None:
+        self._measure(images, labels)
+        self.log_dict({f"{split}/loss": self.loss, f"{split}/acc": self.accuracy}, prog_bar=True)
+
+    def _measure(self, images: Tensor, labels: Tensor) -> None:
         logits = self(images).float()
         losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
         self.loss.update(losses, (labels != IGNORED).float())
         self.accuracy.update(logits.argmax(-1), labels)
-        self.log_dict({f"{split}/loss": self.loss, f"{split}/acc": self.accuracy}, prog_bar=True)
 
     def configure_optimizers(self) -> Any:
         """The optimizer, without decay of norms and biases, and a schedule over all steps."""
@@ -225,6 +263,8 @@ class Finetune(LightningModule):
             "label_names": self.label_names,
             "pretrained_cfg": self._pretrained_cfg,
             "model_args": self.model_args,
+            "source_args": self._source_args,
+            "bits": self.bits,
         }
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
@@ -233,6 +273,7 @@ class Finetune(LightningModule):
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
+        self.bits = saved.get("bits", FULL_BITS)
         if self.label_names:
             there, here = _essentials(saved), _essentials(self._description())
             differ = [f"{key} {there[key]}, not {here[key]}" for key in here if there[key] != here[key]]
@@ -276,6 +317,14 @@ def _timm_name(name: str) -> str:
         hint = f"did you mean {near[0]!r}?" if near else "see timm.list_pretrained()"
         raise ValueError(f"--model.name {name}: no such model of timm, and no folder with a config.json: {hint}")
     return bare
+
+
+def _source_args(name: str) -> dict[str, Any]:
+    """Return the ``model_args`` in the configuration of a folder or a repository, which its export needs, too."""
+    source, _, place = name.partition(":")
+    if source == "local-dir":
+        return dict(json.loads(Path(place, "config.json").read_text(encoding="utf-8")).get("model_args", {}))
+    return dict(timm.models.load_model_config_from_hf(place)[2]) if source in ("hf-hub", "hf_hub") else {}
 
 
 def _head(model: Any) -> nn.Module:

@@ -11,7 +11,6 @@ ckpt_path: last
 trainer:
   accelerator: auto
   devices: auto
-  max_epochs: 5
   num_sanity_val_steps: 0
   log_every_n_steps: 10
   strategy: slow_link
@@ -27,6 +26,7 @@ model:
     name: resnet18.a1_in1k
     image_size: null  # that of the pretrained model; 64 is affordable on a CPU
     lr: null  # 5.0e-4, doubled under slow_link, for convolutional networks; transformers want 1.0e-4 or less
+    default_epochs: 5  # unless the trainer has max_epochs or max_steps
 data:
   class_path: lightning_dopt.recipes.vision.pictures.PictureFolder
   init_args:

@@ -1,20 +1,25 @@
-"""Find the pictures in a folder with one subfolder for each class, and read them as people store them."""
+"""Find the pictures in a folder, with their classes and splits."""
 
 from __future__ import annotations
 
 import hashlib
 import os
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
-import numpy as np
-from PIL import Image, ImageOps
-
 from lightning_dopt.files import walk
+
+from ..splits import split_of, split_of_path
+from ..wording import listed
+from . import layouts
+from .labels import Finder, LabelTable, Row, tables_among
+from .reading import FULL_BITS, Look, look, read
+
+__all__ = ["Folder", "Picture", "examine", "fingerprint", "hold_out", "read", "scan"]
 
 SUFFIXES = frozenset(
     [
@@ -38,15 +43,10 @@ SUFFIXES = frozenset(
         ".webp",
     ]
 )
-_SPLITS = {
-    "train": "train",
-    "training": "train",
-    "val": "val",
-    "valid": "val",
-    "validation": "val",
-    "test": "test",
-    "testing": "test",
-}
+_SAMPLE = 100
+"""About so many pictures stand for all, where reading all would take too long."""
+_DARK = 16
+"""A picture is nearly black if it stays below white divided by this."""
 
 
 @dataclass(frozen=True, order=True)
@@ -66,6 +66,12 @@ class Folder:
     splits: dict[str, list[Picture]] = field(default_factory=lambda: {"train": [], "val": [], "test": []})
     gray: bool = False
     """Whether all pictures are known to have one channel."""
+    bits: int | None = None
+    """The bits that the brightest of the pictures with more than 8 uses, if there are any."""
+    tables: list[LabelTable] = field(default_factory=list)
+    """Where the classes are from; none if they are from folders."""
+    doubts: list[str] = field(default_factory=list)
+    """What may not be meant."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Files that are not used, by the reason."""
 
@@ -74,108 +80,146 @@ class Folder:
         self.left_out.setdefault(reason, []).append(str(file))
 
 
-def scan(root: Path, check: bool = True) -> Folder:
-    """List the pictures of ``root/CLASS/`` or ``root/{train,val,test}/CLASS/``, at any depth.
+def scan(
+    root: Path, labels: str | None = None, columns: Sequence[str] | None = None, classes: Sequence[str] = ()
+) -> Folder:
+    """List the pictures of a folder.
+
+    Their classes are those of ``labels``, else those of their folders. If these name fewer than two, tables in the folder do.
 
     Args:
         root: The folder.
-        check: Decode every picture, and leave out those that fail.
+        labels: A table with files and classes.
+        columns: The names of these two columns; ``None`` recognizes the usual ones.
+        classes: Names of folders that are classes, although they look like splits.
 
     Raises:
-        ValueError: no such folder, or no picture in a subfolder.
+        ValueError: no such folder, no picture with a class, or a table that cannot be used.
     """
     if not root.is_dir():
         raise ValueError(f"--data.path {root}: {'not a' if root.exists() else 'no such'} folder")
-    folder = Folder()
-    files = []
+    files, others = {}, []
     for file in walk(root):
         if file.suffix.lower() in SUFFIXES:
-            files.append(file)
+            files[_name(file, root)] = file
         else:
-            folder.leave_out("without the extension of a picture", file)
-    # macOS stores accents as characters of their own.
-    names = [unicodedata.normalize("NFC", file.relative_to(root).as_posix()).split("/") for file in files]
-    has_splits = _has_splits(names)
-    for file, parts in zip(files, names, strict=True):
-        split, below = (_SPLITS.get(parts[0].lower()), parts[1:]) if has_splits else ("train", parts)
-        if split is None or len(below) < 2:
-            folder.leave_out("outside the folders of the classes", file)
-        else:
-            folder.splits[split].append(Picture(below[0], "/".join(parts), str(file)))
-    if check:
-        _check(folder)
+            others.append(file)
+    places = layouts.places([name.split("/")[:-1] for name in files], classes)
+    tables = tables_among([file for file in others if len(file.relative_to(root).parts) <= 2], columns)
+    folder = Folder()
+    if labels is not None:
+        folder.tables = [LabelTable(Path(labels).expanduser(), columns)]
+    elif columns is not None and not tables:
+        raise ValueError(f"--data.columns={list(columns)}: no CSV file in {root} has them; name one with --data.labels")
+    elif columns is not None or len({label for split, label in places if split == "train"} - {None}) < 2:
+        folder.tables = tables
+    if folder.tables:
+        _by_tables(folder, root, files)
+    else:
+        _by_folders(folder, files, places, classes)
+    used = {table.file.resolve() for table in folder.tables}
+    for file in (file for file in others if file.resolve() not in used):
+        has_labels = any(table.file == file for table in tables)
+        folder.leave_out("with labels (--data.labels)" if has_labels else "without the extension of a picture", file)
     for pictures in folder.splits.values():
         pictures.sort()
-    if not any(folder.splits.values()):
-        others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
-        raise ValueError(f"--data.path {root}: no pictures in subfolders, such as {root / 'cat' / '1.jpg'}{others}")
+    _refuse_empty(folder, root)
     return folder
 
 
-def _has_splits(names: Sequence[Sequence[str]]) -> bool:
-    """Whether the first folders are splits; "train" may also be a class, beside "bus"."""
-    tops = {_SPLITS.get(parts[0].lower()) for parts in names if len(parts) > 1}
-    with_classes = {_SPLITS.get(parts[0].lower()) for parts in names if len(parts) > 2} - {None}
-    return bool(with_classes) and (None not in tops or ("train" in with_classes and len(tops - {None}) > 1))
+def _name(path: Path, root: Path) -> str:
+    return unicodedata.normalize("NFC", path.relative_to(root).as_posix())  # macOS stores accents apart
 
 
-def _check(folder: Folder) -> None:
-    def bands(picture: Picture) -> int | ValueError:
+def _by_folders(
+    folder: Folder, files: Mapping[str, Path], places: Sequence[layouts.Place], classes: Sequence[str]
+) -> None:
+    for (name, file), (split, label) in zip(files.items(), places, strict=True):
+        if label is None:
+            folder.leave_out("outside the folders of the classes", file)
+        else:
+            folder.splits[split].append(Picture(label, name, str(file)))
+    tops = {picture.label for picture in folder.splits["train"] if picture.name.startswith(f"{picture.label}/")}
+    for top in sorted(tops.difference(classes)):
+        if split_of(top, alone=True) and not any(name.startswith(f"{top}/{top}/") for name in files):
+            folder.doubts.append(
+                f"the folder {top!r} is taken for a class, not a split; if that is meant, set --data.classes"
+            )
+
+
+def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
+    finder = Finder(list(files))
+    found: dict[str, Row] = {}
+    for table in folder.tables:
+        place = _name(table.file.parent, root) if table.file.is_relative_to(root) else ""
+        for row in table.rows():
+            name = finder.find(row, place)
+            if name is None:
+                folder.leave_out("that a table names, and that are not found", f"{row.file} ({row.place})")
+            elif row.label:
+                first = found.setdefault(name, row)
+                if first.label != row.label or len({first.split, row.split} - {None}) > 1:
+                    raise ValueError(f"{row.place}: gives {name} another class or split than {first.place}")
+                found[name] = row if row.split else first
+        if table.unused:
+            folder.doubts.append(f"{table.file}: unused columns: {listed(map(repr, table.unused))}")
+    for name, file in files.items():
+        if name in found:
+            split = found[name].split or split_of_path(name.split("/")[:-1], alone=True) or "train"
+            folder.splits[split].append(Picture(found[name].label, name, str(file)))
+        else:
+            folder.leave_out("without a class in a table", file)
+
+
+def _refuse_empty(folder: Folder, root: Path) -> None:
+    if not any(folder.splits.values()):
+        others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
+        raise ValueError(
+            f"--data.path {root}: no pictures in subfolders of classes, such as {root / 'cat' / '1.jpg'}, or with a class in "
+            f"a table (--data.labels){others}"
+        )
+
+
+def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) -> None:
+    """Decode the pictures, and note their channels and bits.
+
+    Args:
+        folder: From :func:`scan`.
+        root: Its path.
+        check: Decode all, and leave out those that fail. Otherwise only a sample tells the bits.
+        bits: The bits of white; ``None`` takes those of the brightest picture.
+
+    Raises:
+        ValueError: no picture can be read.
+    """
+
+    def tried(picture: Picture) -> Look | ValueError:
         try:
-            return len(read(picture.file, at_least=1).getbands())
+            return look(picture.file)
         except ValueError as error:
             return error
 
-    seen = set()
+    pictures = [picture for split in folder.splits.values() for picture in split]
+    chosen = pictures if check else pictures[:: len(pictures) // _SAMPLE + 1]
     with ThreadPoolExecutor() as threads:  # Pillow decodes without Python's lock
-        for split, pictures in folder.splits.items():
-            folder.splits[split] = []
-            for picture, result in zip(pictures, threads.map(bands, pictures), strict=True):
-                if isinstance(result, ValueError):
-                    folder.leave_out("that cannot be read", result)
-                else:
-                    folder.splits[split].append(picture)
-                    seen.add(result)
-    folder.gray = seen == {1}
-
-
-def read(file: str, at_least: int | None = None) -> Image.Image:
-    """A picture as a viewer shows it: upright, on white where it is transparent, in the mode ``L`` or ``RGB``.
-
-    Args:
-        file: The file; of an animation, the first frame is read.
-        at_least: Lets a JPEG be decoded at a fraction of its size, down to this many pixels for each side.
-
-    Raises:
-        ValueError: the file is damaged or cannot be read; the message names it.
-    """
-    try:
-        with Image.open(file) as stored:
-            if at_least is not None:
-                stored.draft(None, (at_least, at_least))
-            stored.load()
-            return _plain(ImageOps.exif_transpose(stored) or stored)
-    except Exception as error:  # Pillow's decoders raise many kinds
-        reason = "not a picture that Pillow reads" if isinstance(error, Image.UnidentifiedImageError) else error
-        raise ValueError(f"{file} ({reason})") from error
-
-
-def _plain(image: Image.Image) -> Image.Image:
-    if image.mode[0] in "IF":  # convert() would clip at 255, and give a white picture
-        values = np.nan_to_num(np.asarray(image, dtype=np.float64))
-        low, high = min(values.min(), 0.0), max(values.max(), _white(image.mode, values.max()))
-        return Image.fromarray(((values - low) * (255 / (high - low))).round().astype(np.uint8))
-    mode = "L" if image.mode in ("1", "L", "LA") else "RGB"
-    if ("A" in image.getbands()[1:] and image.mode != "LAB") or "transparency" in image.info:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
-    return image.convert(mode)
-
-
-def _white(mode: str, brightest: float) -> float:
-    """The value of white: floats go up to 1 or, if some are far above it, to 255; integers have 16 bits."""
-    if mode != "F":
-        return 65535.0
-    return 1.0 if brightest < 2 else 255.0
+        results = dict(zip(chosen, threads.map(tried, chosen), strict=True))
+    looks = {picture: result for picture, result in results.items() if isinstance(result, Look)}
+    if check:
+        for result in results.values():
+            if isinstance(result, ValueError):
+                folder.leave_out("that cannot be read", result)
+        folder.splits = {name: [picture for picture in own if picture in looks] for name, own in folder.splits.items()}
+        folder.gray = {seen.channels for seen in looks.values()} == {1}
+        _refuse_empty(folder, root)
+    if deep := [seen.brightest for seen in looks.values() if seen.deep]:
+        folder.bits = min(max(8, max(deep).bit_length()), FULL_BITS)
+    white = {True: 2 ** (bits or folder.bits or FULL_BITS), False: 256}
+    dark = [picture for picture, seen in looks.items() if seen.brightest * _DARK < white[seen.deep]]
+    if len(dark) * 10 > len(looks):
+        folder.doubts.append(
+            f"{len(dark)} of {len(looks)} pictures are nearly black, such as {dark[0].file}: if they use fewer bits than they "
+            "store, set --data.bits for gray ones, and save colored ones with 8 bits"
+        )
 
 
 def hold_out(pictures: Sequence[Picture], fraction: float, seed: int) -> tuple[list[Picture], list[Picture]]:
@@ -195,10 +239,11 @@ def hold_out(pictures: Sequence[Picture], fraction: float, seed: int) -> tuple[l
 
 
 def fingerprint(pictures: Sequence[Picture]) -> str:
-    """A digest of the names and sizes of all files, and of the contents of about a hundred."""
+    """A digest of the names, classes and sizes of all files, and of the contents of about a hundred."""
     digest = hashlib.sha256()
     for picture in pictures:
-        digest.update(os.fsencode(f"{picture.name}\0{os.path.getsize(picture.file)}\0"))
-    for picture in pictures[:: len(pictures) // 100 + 1]:
+        of_table = "" if picture.label in picture.name.split("/")[:3] else picture.label
+        digest.update(os.fsencode(f"{picture.name}\0{os.path.getsize(picture.file)}\0{of_table}"))
+    for picture in pictures[:: len(pictures) // _SAMPLE + 1]:
         digest.update(Path(picture.file).read_bytes())
     return digest.hexdigest()

@@ -203,7 +203,7 @@ def run(given: argparse.Namespace, chosen: list[Method], data: ImageData) -> lis
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'accuracy.png'))}")
         print("loss against steps, bytes and time:", report([str(logs), f"-o={given.out / 'report.html'}"]))
     except ImportError:
-        print("No pictures: pip install 'lightning_dopt[report]'")
+        print("No pictures: pip install matplotlib")
     return outcomes
 
 

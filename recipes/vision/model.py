@@ -30,7 +30,7 @@ def build(model_name: str, num_classes: int, in_chans: int, pretrained: bool, op
     try:
         import timm
     except ImportError:
-        raise ImportError("TimmClassifier needs timm: pip install 'lightning_dopt[recipes]'") from None
+        raise ImportError("TimmClassifier needs timm: pip install timm") from None
     if model_name == "tiny":
         if pretrained:
             raise ValueError("TimmClassifier(pretrained=True): there are no weights for model_name='tiny'")

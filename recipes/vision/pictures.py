@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from lightning.pytorch import LightningDataModule
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from PIL import Image
@@ -18,17 +20,23 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from lightning_dopt.tools import check_float, check_int
 
 from ..sites import PAD, InputError, Shares, can_compare, gather, leave_process_group, on_every_rank
-from . import folders
+from ..splits import split_of
+from ..wording import listed
+from . import folders, reading
+from .classes import Site, agree
 from .folders import Folder, Picture
+from .sheet import contact_sheet
 
 IGNORED = -100
 """The label of a picture that only fills a batch."""
 _NAMED = 10
 """Files that a message names."""
+_DRAWN = 40
+"""Classes on a contact sheet."""
 
 
 class PictureFolder(LightningDataModule):
-    """Pictures in ``path/CLASS/``, or in ``path/train/CLASS/`` beside ``val`` and ``test``, for :class:`Finetune`.
+    """Pictures in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, or with their classes in a table, for :class:`Finetune`.
 
     Ranks with the same pictures divide them; a site with other pictures reads all of its own. The classes are those of all
     sites together. The model says how pictures are resized and normalized.
@@ -44,6 +52,10 @@ class PictureFolder(LightningDataModule):
             read, and the model has three channels even if all pictures are gray.
         num_workers: Processes of each rank that load; ``None`` means none for a CPU, and up to 8 otherwise.
         seed: Seed of the split and of the order.
+        labels: A CSV file with files and their classes; ``None`` takes those in the folder if its subfolders are no classes.
+        columns: The columns of the files and of the classes in it; ``None`` recognizes the usual names.
+        channels: 1 or 3; ``None`` means 1 if the pictures of all ranks are gray.
+        bits: The bits that gray pictures with 16 use, such as 12; ``None`` takes those of the brightest picture.
     """
 
     def __init__(
@@ -58,6 +70,10 @@ class PictureFolder(LightningDataModule):
         check: bool = True,
         num_workers: int | None = None,
         seed: int = 0,
+        labels: str | None = None,
+        columns: list[str] | None = None,
+        channels: int | None = None,
+        bits: int | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -69,13 +85,23 @@ class PictureFolder(LightningDataModule):
         self.seed = check_int(name, "seed", seed, 0)
         if classes is not None and len(set(classes)) != len(classes):
             raise ValueError(f"{name}(classes={classes}): names a class twice")
-        self._given = classes
+        if columns is not None and len(columns) != 2:
+            raise ValueError(f"--data.columns={columns}: must be [FILE,LABEL]")
+        if bits is not None and check_int(name, "bits", bits, 1) > reading.FULL_BITS:
+            raise ValueError(f"--data.bits={bits}: must be at most {reading.FULL_BITS}")
+        if channels not in (None, 1, 3):
+            raise ValueError(f"--data.channels={channels}: must be 1 or 3")
+        self.labels, self.columns = labels, columns
+        self._given, self._given_bits = classes, bits
+        self._given_channels = channels
         self.classes: list[str] = []
         """The classes of all sites, after ``setup``."""
         self.sites_differ = False
         """Whether a site lacks some of the classes."""
         self.channels = 3
         """After ``setup``: 1 if the pictures of all sites are gray, otherwise 3."""
+        self.bits = reading.FULL_BITS
+        """After ``setup``: the bits of white in pictures with more than 8."""
         self.splits: dict[str, list[Picture]] = {}
         """This rank's pictures for ``train``, ``val`` and ``test``, after ``setup``."""
         self._shares: dict[str, Shares] = {}
@@ -86,45 +112,107 @@ class PictureFolder(LightningDataModule):
             raise InputError(
                 "the workers of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
             )
+        folder = self._find(stage)
+        if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
+            for note in self._notes:
+                print(f"warning: {note}", file=sys.stderr)
+        for line in self._summary(folder):
+            rank_zero_info(line)
+
+    def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))
         self.splits = folder.splits
         self._shares = {
             split: Shares(self.trainer, fingerprints[split], len(self.splits[split])) for split in self.splits
         }
-        pictures = [picture for split in self.splits.values() for picture in split]
-        labels = sorted({picture.label for picture in pictures})
-        inner = sorted({picture.name.split("/")[1] for picture in pictures if picture.name.count("/") > 1})
-        sites = gather(self.trainer, (labels, inner if len(labels) == 1 else [], folder.gray, self._given))
-        self.classes = _classes([site[0] for site in sites], [site[1] for site in sites], [site[3] for site in sites])
-        self.sites_differ = any(site[0] != sites[0][0] for site in sites)
-        self.channels = 1 if all(site[2] for site in sites) and can_compare(self.trainer) else 3
-        if stage == "fit" and len(self.classes) < 2:
-            hint = f", or name {Path(self.path, labels[0])}" if inner else ""
+        own = Site.of(self.splits, self._given, by_folders=not folder.tables)
+        options = self._given_channels, self._given_bits
+        ranks = gather(self.trainer, (tuple(own), folder.gray, folder.bits, options))
+        sites = [Site(*rank[0]) for rank in ranks]
+        if any(rank[3] != ranks[0][3] for rank in ranks):
+            raise InputError("--data.channels or --data.bits differs between the ranks")
+        self.classes, doubts = agree(sites, trains=stage == "fit")
+        self._notes = [*_left_out(folder), *folder.doubts, *doubts]
+        self.sites_differ = any(site.train != sites[0].train for site in sites)
+        gray = all(rank[1] for rank in ranks) and can_compare(self.trainer)
+        self.channels = self._given_channels or (1 if gray else 3)
+        self.bits = self._given_bits or max(rank[2] or 0 for rank in ranks) or reading.FULL_BITS
+        if folder.bits and not self._given_bits and not can_compare(self.trainer):
             raise InputError(
-                f"--data.path {self.path}: one class only, {labels[0]!r}: make a subfolder for each class{hint}"
+                f"the workers of an elastic run cannot compare their pictures: set --data.bits {folder.bits}"
+            )
+        if stage == "fit" and len(self.classes) < 2:
+            hint = f", or name {Path(self.path, own.train[0])}" if own.inner else ""
+            raise InputError(
+                f"--data.path {self.path}: one class only, {own.train[0]!r}: make a subfolder for each class, or a table "
+                f"(--data.labels){hint}"
             )
         needed = {"validate": "val", "test": "test"}.get(stage)
         if needed is not None and not self._shares[needed].total:
             raise InputError(f"--data.path {self.path}: no pictures to {stage} on: put some into {needed}/CLASS/")
-        train = self._shares["train"]
-        rank_zero_info(
-            f"{len(self.classes)} classes, {train.total} pictures for training and {self._shares['val'].total} for validation"
-            + (f", at {len(train.sites)} sites with pictures of their own" if len(train.sites) > 1 else "")
-        )
+        return folder
 
     def _read(self, stage: str) -> tuple[Folder, dict[str, str]]:
-        folder = folders.scan(Path(self.path).expanduser(), self.check)
+        root = Path(self.path).expanduser()
+        folder = folders.scan(root, self.labels, self.columns, self._given or ())
+        folders.examine(folder, root, self.check, self._given_bits)
         splits = folder.splits
-        if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
-            for reason, files in folder.left_out.items():
-                named = files if "read" in reason else files[:_NAMED]
-                more = ", ..." if len(named) < len(files) else ""
-                print(f"warning: left out {len(files)} file(s) {reason}: {', '.join(named)}{more}", file=sys.stderr)
+        self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
         if not splits["val"]:
             splits["train"], splits["val"] = folders.hold_out(splits["train"], self.val_fraction, self.seed)
+            self._origins["val"] = "some of each class" if splits["val"] else "none"
         if stage == "fit" and not splits["train"]:
             raise ValueError(f"--data.path {self.path}: no pictures for training in train/CLASS/")
         return folder, {split: folders.fingerprint(pictures) for split, pictures in splits.items()}
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return what all sites must agree on, by the option that sets it."""
+        return {"--data.classes": self.classes, "--data.channels": self.channels}
+
+    # ------------------------------------------------------------------ reports
+
+    def preview(self, model: Any, examples: int = 3, sheet: str = "contact_sheet.png") -> str:
+        """Read the folder, draw a contact sheet, and return the report of ``dopt data``.
+
+        Args:
+            model: From :meth:`Finetune.without_weights`.
+            examples: Pictures of each class that are drawn for training, and as many for validation.
+            sheet: The file of the contact sheet.
+        """
+        folder = self._find("fit")
+        config = model.input_for(self)
+        counts = {split: Counter(picture.label for picture in own) for split, own in self.splits.items()}
+        names = list(dict.fromkeys([*self.classes, *counts["test"]]))
+        width = max(map(len, ["class", *names]))
+        lines = [*self._summary(folder), *self._notes, "", f"{'class':<{width}}" + "".join(f"{s:>9}" for s in counts)]
+        lines += [f"{name:<{width}}" + "".join(f"{count[name]:>9,}" for count in counts.values()) for name in names]
+        rows = {}
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(self.seed)
+            for name in self.classes[:_DRAWN]:
+                train, val = (self._inputs(split, name, config, examples) for split in ("train", "val"))
+                rows[f"{name}: {len(train)} for training, {len(val)} for validation"] = train + val
+        contact_sheet(rows, config).save(os.path.expanduser(sheet))
+        size = " x ".join(map(str, config["input_size"]))
+        return "\n".join([*lines, "", f"{sheet} shows {len(rows)} classes as the model will see them, as {size}"])
+
+    def _inputs(self, split: str, label: str, config: dict[str, Any], count: int) -> list[Tensor]:
+        own = [picture for picture in self.splits[split] if picture.label == label]
+        dataset = self._dataset(own[:: max(1, len(own) // count)][:count], split, self.classes, config, self.bits)
+        return [dataset[k][0] for k in range(len(dataset))]
+
+    def _summary(self, folder: Folder) -> list[str]:
+        train, origins = self._shares["train"], self._origins
+        source = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
+        sites = f", at {len(train.sites)} sites with pictures of their own" if len(train.sites) > 1 else ""
+        deep = f"; white is {2**self.bits - 1} ({self.bits} bits)" if folder.bits else ""
+        return [
+            f"{self.path}: training: {origins['train']}; validation: {origins['val']}; testing: {origins['test']}",
+            f"{len(self.classes)} classes, from {source if folder.tables else 'folders'}: {listed(self.classes, 20)}",
+            f"{train.total} pictures for training and {self._shares['val'].total} for validation{sites}{deep}",
+        ]
+
+    # ------------------------------------------------------------------ loaders
 
     def train_dataloader(self) -> DataLoader[Any]:
         """Augmented pictures, in equally many batches on all ranks."""
@@ -143,16 +231,12 @@ class PictureFolder(LightningDataModule):
         module: Any = self.trainer.lightning_module  # whose classes may be those of a checkpoint
         if unknown := sorted(set(self.classes) - set(module.label_names)):
             raise InputError(f"--data.path {self.path}: the model does not know the class {unknown[0]!r}")
-        config, training = module.data_config, split == "train"
-        augmentation = {"scale": (self.min_crop, 1.0), "hflip": 0.5 * self.flip, "color_jitter": None}
-        transform = create_transform(**config, is_training=training, **(augmentation if training else {}))
-        # Validation decodes whole pictures, as timm does with the exported model.
-        at_least = 2 * round(max(config["input_size"]) / self.min_crop**0.5) if training else None
+        training = split == "train"
         pictures = self.splits[split] or next(pictures for pictures in self.splits.values() if pictures)[:1]
         on_cpu = self.trainer.strategy.root_device.type == "cpu"
         spare = (os.cpu_count() or 1) // self.trainer.num_devices - 1
         return DataLoader(
-            _Pictures(pictures, module.label_names, config["input_size"][0], transform, at_least),
+            self._dataset(pictures, split, module.label_names, module.data_config, module.bits),
             self.batch_size,
             sampler=sampler,
             drop_last=training and len(sampler) >= self.batch_size,  # type: ignore[arg-type]
@@ -160,6 +244,18 @@ class PictureFolder(LightningDataModule):
             pin_memory=self.trainer.strategy.root_device.type == "cuda",
             worker_init_fn=leave_process_group,
         )
+
+    def _dataset(
+        self, pictures: Sequence[Picture], split: str, classes: Sequence[str], config: dict[str, Any], bits: int
+    ) -> _Pictures:
+        training = split == "train"
+        augmentation = {"scale": (self.min_crop, 1.0), "hflip": 0.5 * self.flip, "color_jitter": None}
+        transform = create_transform(**config, is_training=training, **(augmentation if training else {}))
+        # Validation decodes whole pictures, as timm does with the exported model.
+        at_least = 2 * round(max(config["input_size"]) / self.min_crop**0.5) if training else None
+        return _Pictures(pictures, classes, config["input_size"][0], transform, at_least, bits)
+
+    # ------------------------------------------------------------------ checkpoints
 
     def state_dict(self) -> dict[str, Any]:
         """Digests of the pictures for training at all sites."""
@@ -175,32 +271,24 @@ class PictureFolder(LightningDataModule):
             )
 
 
-def _classes(labels: Sequence[list[str]], inner: Sequence[list[str]], given: Sequence[list[str] | None]) -> list[str]:
-    """The classes of all ranks.
+def _left_out(folder: Folder) -> list[str]:
+    """Name the files that are not used; of damaged pictures, each."""
+    return [
+        f"left out {len(files)} file(s) {reason}: {listed(files, len(files) if 'read' in reason else _NAMED)}"
+        for reason, files in folder.left_out.items()
+    ]
 
-    Args:
-        labels: The classes of each rank.
-        inner: For each rank with one class only, the subfolders of that class.
-        given: The option ``classes`` of each rank.
-    """
-    found = sorted({label for site in labels for label in site})
-    if any(other != given[0] for other in given):
-        raise InputError("--data.classes differs between the ranks")
-    for rank, subfolders in enumerate(inner):
-        if (set(subfolders) - set(labels[rank])) & {*found, "train"}:
-            raise InputError(
-                f"rank {rank}: {labels[rank][0]!r} holds the classes, and is none itself: add it to --data.path"
-            )
-    if given[0] is not None:
-        if unknown := [label for label in found if label not in given[0]]:
-            raise InputError(f"--data.classes lacks the folder {unknown[0]!r}")
-        return given[0]
-    spelled: dict[str, str] = {}
-    for label in found:
-        other = spelled.setdefault(label.strip().casefold(), label)
-        if other != label and not any(other in site and label in site for site in labels):
-            raise InputError(f"sites spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
-    return found
+
+def _origin(pictures: Sequence[Picture], folder: Folder) -> str:
+    """Name the folders of a split."""
+    found = set()
+    for picture in pictures:
+        above = picture.name.split("/")[:-1]
+        if not folder.tables:
+            above = ["CLASS" if name == picture.label and k else name for k, name in enumerate(above)]
+            above = above[: above.index("CLASS") + 1] if "CLASS" in above else ["CLASS", *filter(split_of, above[1:2])]
+        found.add("/".join(above[:3] or ["."]) + "/")
+    return listed(sorted(found), 3)
 
 
 class _Pictures(Dataset[tuple[Tensor, int]]):
@@ -211,10 +299,11 @@ class _Pictures(Dataset[tuple[Tensor, int]]):
         channels: int,
         transform: Callable[[Image.Image], Tensor],
         at_least: int | None,
+        bits: int,
     ) -> None:
-        self.pictures, self.transform, self.at_least = pictures, transform, at_least
+        self.pictures, self.transform, self.at_least, self.bits = pictures, transform, at_least, bits
         self.labels = {name: label for label, name in enumerate(classes)}
-        self.mode = "L" if channels == 1 else "RGB"
+        self.mode = reading.mode_of(channels)
 
     def __len__(self) -> int:
         return len(self.pictures)
@@ -222,7 +311,7 @@ class _Pictures(Dataset[tuple[Tensor, int]]):
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
         picture = self.pictures[index]
         try:
-            image = folders.read(picture.file, self.at_least)
+            image = reading.read(picture.file, self.at_least, self.bits)
         except ValueError as error:
             raise InputError(f"cannot read {error}: remove it, or let --data.check true leave it out") from error
         return self.transform(image.convert(self.mode)), IGNORED if index == PAD else self.labels[picture.label]

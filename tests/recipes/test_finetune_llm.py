@@ -12,9 +12,12 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.loggers import CSVLogger
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.recipes.llm.finetune.data import EXAMPLE
+from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 
+import lightning_dopt as dopt
 from lightning_dopt.cli import BadInputError, main
 from tests.support import forked
 from tests.support.tiny_lm import CausalLM, TextData, finetune, save_chats, save_model, tokenizer, transformers
@@ -105,6 +108,21 @@ def test_sites_with_files_of_unequal_size(strategy: str, llama: str, tmp_path: P
     for logged in metrics:
         assert logged["val/loss"].item() == pytest.approx(loss, abs=1e-5)
         assert logged["val/perplexity"].log().item() == pytest.approx(loss, abs=1e-5)
+
+
+def test_the_last_validation_is_of_the_model_after_the_last_round(llama: str, chats: str, tmp_path: Path) -> None:
+    def job(rank):
+        logger = CSVLogger(tmp_path, "", "")
+        strategy = dopt.ReplicaStrategy(dopt.plans.diloco(2), last_round=True)
+        module = finetune(llama, chats, strategy, 2, logger=logger, max_steps=3)
+        return mean_loss(module.model, module.trainer.datamodule.val).item(), dict(module.trainer.callback_metrics)
+
+    results = on_ranks(job)
+    with (tmp_path / "metrics.csv").open() as file:
+        before, final = (float(row["val/loss"]) for row in csv.DictReader(file) if row["val/loss"])
+    assert before != pytest.approx(final, rel=1e-4)
+    for loss, metrics in results:
+        assert loss == pytest.approx(final, rel=1e-5) == metrics["val/loss"].item()
 
 
 def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_path: Path) -> None:
@@ -231,25 +249,25 @@ def test_bad_input_is_refused_in_one_line(words, said, llama, chats, tmp_path, m
 def test_the_command_trains_a_pretrained_model_that_peft_loads(tmp_path: Path) -> None:
     import peft
 
-    name, dopt = "distilbert/distilgpt2", [sys.executable, "-m", "lightning_dopt.cli"]
+    name, command = "distilbert/distilgpt2", [sys.executable, "-m", "lightning_dopt.cli"]
     lines = EXAMPLE.read_text().splitlines(keepends=True)
     (tmp_path / "chats.jsonl").write_text("".join(lines[:18]))
     options = f"--model.name {name} --model.lora 8 --data.path chats.jsonl --data.batch_size 1 --trainer.devices 2"
     short = "--trainer.max_epochs 1 --trainer.num_sanity_val_steps 0 --model.samples 1 --model.sample_tokens 4"
-    said = forked.run([*dopt, "fit", "-c", "llm/finetune", *options.split(), *short.split()], tmp_path, timeout=500)
+    said = forked.run([*command, "fit", "-c", "llm/finetune", *options.split(), *short.split()], tmp_path, timeout=500)
     assert re.search(r"given: +'User: .*Assistant:'\n +generated: ", said)
-    forked.run([*dopt, "export", "runs/llm_finetune/checkpoints/last.ckpt", "adapter"], tmp_path)
+    forked.run([*command, "export", "runs/llm_finetune/checkpoints/last.ckpt", "adapter"], tmp_path)
 
     model = transformers.AutoModelForCausalLM.from_pretrained(name)
     chat = [{"role": "user", "content": "Hi"}]
     exported = transformers.AutoTokenizer.from_pretrained(tmp_path / "adapter")
     assert exported.apply_chat_template(chat, add_generation_prompt=True, tokenize=False) == "User: Hi\nAssistant:"
     data = TextData(str(tmp_path / "chats.jsonl"))
-    _, val = data._read(type("Module", (), {"max_context": 1024, "tokenizer": exported}))
+    _, val = data._read(Tokenization(name, exported, 1024))
     with torch.no_grad():
         before = mean_loss(model, val).item()
         after = mean_loss(peft.PeftModel.from_pretrained(model, tmp_path / "adapter"), val).item()
     with (tmp_path / "runs/llm_finetune/version_0/metrics.csv").open() as file:
-        (logged,) = (float(row["val/loss"]) for row in csv.DictReader(file) if row["val/loss"])
+        *_, logged = (float(row["val/loss"]) for row in csv.DictReader(file) if row["val/loss"])
     assert after < before - 0.2
-    assert after == pytest.approx(logged, rel=0.03)  # messages were pending during validation
+    assert after == pytest.approx(logged, rel=1e-4)

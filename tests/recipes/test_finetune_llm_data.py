@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import csv
 import gzip
 import json
 import lzma
@@ -10,10 +11,10 @@ import re
 from pathlib import Path
 
 import pytest
-from lightning_dopt.recipes.llm.finetune import rows
-from lightning_dopt.recipes.llm.finetune.chats import ChatTokens
+from lightning_dopt.recipes.llm.finetune import files, rows
 from lightning_dopt.recipes.llm.finetune.data import EXAMPLE
 from lightning_dopt.recipes.llm.finetune.examples import IGNORED, tokenize
+from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Chat, Columns, Text
 
 from tests.support.tiny_lm import CHATML, TextData, tokenizer
@@ -135,38 +136,141 @@ def test_the_example_chats_are_distinct() -> None:
     assert len({chat.messages[0]["content"] for chat in read(EXAMPLE)}) == 300
 
 
+# ---------------------------------------------------------------------- rows as they were typed
+
+
+def message(role, content, **more):
+    return {"role": role, "content": content, **more}
+
+
+@pytest.mark.parametrize("kind", ["jsonl", "csv", "txt", "parquet", "saved"])
+def test_spaces_and_empty_cells_survive_every_format(kind: str, tmp_path: Path) -> None:
+    import datasets
+
+    pairs = [("def f(x):\n", "    return x"), ("\tgo ", "  a\n  b\n"), ("Nothing?", None)]
+    table, file = [{"prompt": q, "completion": a} for q, a in pairs], tmp_path / f"a.{kind}"
+    if kind == "jsonl":
+        write(file, "".join(json.dumps(row).replace("null", "NaN") + "\n" for row in table))
+    elif kind == "parquet":
+        datasets.Dataset.from_list(table).to_parquet(file)
+    elif kind == "saved":
+        datasets.DatasetDict({name: datasets.Dataset.from_list(table) for name in ("train", "dev")}).save_to_disk(file)
+        datasets.load_from_disk(file).map(lambda row: {"prompt": "cached"})
+        (file,) = TextData(str(file))._files
+    else:
+        with file.open("w", newline="", encoding="utf-16" if kind == "txt" else "utf-8-sig") as stream:
+            csv.writer(stream, "excel-tab" if kind == "txt" else "excel").writerows([table[0].keys(), *pairs])
+    assert read(file) == [Chat(turns(q, a or "")) for q, a in pairs]
+
+
+def test_padding_is_no_text_and_numbers_keep_their_spelling(tmp_path: Path) -> None:
+    assert read(write(tmp_path / "a.csv", "prompt , answer\nq   , a  \n")) == [Chat(turns("q", "a"))]
+    assert read(write(tmp_path / "a.csv", 'prompt,answer\nq, "a, b"\n')) == [Chat(turns("q", "a, b"))]
+    assert read(write(tmp_path / "a.txt", '{"prompt": 1e3, "answer": 1.10}')) == [Chat(turns("1e3", "1.10"))]
+    assert read(write(tmp_path / "a.txt", "\n  Text\nis, text, too\n")) == [Text("  Text\nis, text, too")]
+
+
+def test_a_table_with_unknown_columns_is_not_taken_for_prose_in_silence(tmp_path: Path) -> None:
+    file = write(tmp_path / "a.txt", "de\ten\nja\tyes\n")
+    with pytest.warns(UserWarning, match="if it is a table, set --data.columns"):
+        read(file)
+    assert read(file, ["de", "en"]) == [Chat(turns("ja", "yes"))]
+    with pytest.raises(ValueError, match="names 'de', 'fr', but the columns are 'de', 'en'"):
+        read(file, ["de", "fr"])
+
+
+WRONG = message("assistant", "b", weight=0)
+ROWS = [
+    ({"instruction": "Add.", "question": "1+1", "answer": "2", "id": 7}, turns("Add.\n\n1+1", "2"), {"id"}),
+    ({"prompt": "Q: a", "question": "a", "output": "b", "response": "c"}, turns("Q: a", "b"), {"question", "response"}),
+    ({"query": "c", "response": "d", "history": [["a", "b"]]}, turns(*"abcd"), set()),
+    ({"query": "c", "response": "d", "history": json.dumps(turns(*"ab"))}, turns(*"abcd"), set()),
+    ({"System_Prompt": "s", "messages": turns(*"ab")}, [message("system", "s"), *turns(*"ab")], set()),
+    ({"system": "t", "messages": [message("system", "s")]}, [message("system", "s")], {"system"}),
+    ({"messages": turns(*"abc"), "response": "d"}, [*turns("a"), WRONG, *turns(*"cd")], set()),
+    ({"prompt": json.dumps(turns(*"abc")), "completion": "d"}, [*turns("a"), WRONG, *turns(*"cd")], set()),
+    ({"chat": [message("user", "a"), message("gpt", "b", train=False)], "label": 0}, [*turns("a"), WRONG], {"label"}),
+]
+
+
+@pytest.mark.parametrize(("row", "messages", "unused"), ROWS, ids=range(len(ROWS)))
+def test_every_column_is_used_or_counted_as_unused(row: dict, messages: list, unused: set) -> None:
+    columns = Columns(None)
+    assert columns.record(row) == Chat(messages)
+    assert (set(columns.unused), set(columns.used)) == (unused, {name.lower() for name in row} - unused)
+
+
+def test_tool_calls_are_the_same_in_every_spelling(tmp_path: Path) -> None:
+    import pyarrow.parquet
+
+    functions = [{"name": "f", "arguments": {"city": "Oslo"}}, {"name": "g", "arguments": {"n": 3}}]
+    quoted = [{**function, "arguments": json.dumps(function["arguments"])} for function in functions]
+    right = [Chat([message("assistant", "", tool_calls=[{"type": "function", "function": f}])]) for f in functions]
+    for spell in (
+        lambda k: message("assistant", None, tool_calls=[{"function": functions[k]}]),
+        lambda k: message("assistant", "", tool_calls=[quoted[k]]),
+        lambda k: {"role": "assistant", "function_call": quoted[k]},
+        lambda k: {"from": "function_call", "value": json.dumps(functions[k])},
+    ):
+        table = [{"messages": [spell(k)]} for k in range(2)]
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(table), tmp_path / "a.parquet")
+        assert read(tmp_path / "a.parquet") == read(write(tmp_path / "a.json", json.dumps(table))) == right
+
+
+@pytest.mark.parametrize(
+    ("train", "val", "test"),
+    [
+        ("training.jsonl", "evalSet.jsonl", "testing.jsonl"),
+        ("chats.jsonl", "chats_held-out.jsonl", "Test2024.jsonl"),
+        ("train/test_cases.jsonl", "dev/train.jsonl", "testdata/train.jsonl"),
+        ("dev guide.txt", "valid.txt", "test.txt"),
+        ("latest_interval.jsonl", "val.jsonl", "test.jsonl"),
+    ],
+)
+def test_the_names_of_splits(train: str, val: str, test: str) -> None:
+    named = {"train": [Path(train)], "val": [Path(val)], "test": [Path(test)]}
+    assert files.splits(".", [file for (file,) in named.values()]) == named
+
+
 # ---------------------------------------------------------------------- tokens
 
-TEMPLATES = {
-    "without markers": (CHATML, "b<|end|>user d<|end|>"),
-    "with markers": (
-        "{% for m in messages %}{{ m.role }}:{% if m.role == 'assistant' %}{% generation %}{{ m.content }}."
-        "{% endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}",
-        "b.user d.",
-    ),
-    "none": (None, " b<|eos|> user d<|eos|>"),
-    "no generation prompt": (CHATML.partition("{% if")[0], "b<|end|>user d<|end|>"),
-    "the last turn differs": (
-        CHATML.replace("{{ m.content }}", "{{ '(thinks)' if loop.last and m.role == 'assistant' }}{{ m.content }}"),
-        "b<|end|>(thinks)user d<|end|>",
-    ),
-}
+
+def model(template=CHATML, **more):
+    return Tokenization("tiny", tokenizer(template), **more)
 
 
-@pytest.mark.parametrize("name", TEMPLATES)
-def test_only_answers_and_their_ends_are_trained_on(name: str) -> None:
-    template, answers = TEMPLATES[name]
-    made = tokenizer(template)
-    ids, trained = ChatTokens(made)(Chat(turns("b", "b", "c", "user d")))  # answers that stand elsewhere, too
-    assert made.decode([token for token, flag in zip(ids, trained, strict=True) if flag]) == answers
-    assert not trained[ids.index(made("b")["input_ids"][0])]
+def test_a_text_has_one_start_and_one_end_token() -> None:
+    from tokenizers.processors import TemplateProcessing
+
+    made = model()
+    made.tokenizer.bos_token = "<|start|>"
+    added = TemplateProcessing(single="<|start|> $A <|eos|>", special_tokens=[("<|start|>", 1), ("<|eos|>", 0)])
+    made.tokenizer.backend_tokenizer.post_processor = added
+    examples = tokenize([("", Text(text)) for text in ("<|start|>a<|eos|>\n", " b")], made, 99, "")
+    assert made.tokenizer.decode(examples.table[0]["ids"]) == "<|start|>a<|eos|><|start|> b<|eos|>"
+
+
+def test_a_token_without_an_embedding_is_refused() -> None:
+    with pytest.raises(
+        ValueError, match=r"^a, line 2: the tokenizer gives '.' the number \d+, but tiny has 70 embeddings"
+    ):
+        tokenize([("a, line 2", Text("~"))], model(vocab_size=70), 24, "")
+
+
+def test_the_examples_of_one_chat_stay_together_and_are_refused_under_privacy() -> None:
+    forgetful = model(CHATML.replace("m.content", "m.content.split('</think>')[-1]"))
+    chats = [("line 1", Chat(turns("a", "<think>b</think>c", "d", "<think>e</think>f")))]
+    examples = tokenize(chats, forgetful, 200, "")
+    assert (len(examples), len(examples.digests.unique())) == (2, 1)
+    with pytest.raises(ValueError, match=r"^line 1: .* a private run needs one example for each chat"):
+        tokenize(chats, forgetful, 200, "", private=True)
 
 
 def test_packing_predicts_every_token_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rows, "_PIECE", 10)
     made, text = tokenizer(), "One line.\n\nAnother line.\n  Indented, and the last."
     pieces = list(rows.records(write(tmp_path / "a.txt", text + "\n"), Columns(None), None))
-    examples = tokenize([*pieces, ("", Text("Next"))], made, 8, "")
+    examples = tokenize([*pieces, ("", Text("Next"))], model(), 8, "")
     inputs, targets = zip(*(examples[k] for k in range(len(examples))), strict=True)
     assert len(pieces) == 3
     assert {len(block) for block in inputs[:-1]} == {8}
@@ -178,14 +282,14 @@ def test_chats_that_are_cut_or_left_out_are_named() -> None:
     chats = {"a": turns("q", "x" * 40), "b": turns("q" * 40, "x"), "c": turns("q", ""), "d": turns("", "x")}
     chats["e"] = turns("q", "x")
     with pytest.warns(UserWarning, match=r"^1 chat") as warned:
-        examples = tokenize([(place, Chat(chat)) for place, chat in chats.items()], tokenizer(), 24, "")
+        examples = tokenize([(place, Chat(chat)) for place, chat in chats.items()], model(), 24, "")
     assert [str(w.message)[-1] for w in warned] == ["a", "b", "c", "d"]
     assert examples.targets.tolist() == [5, 2] == [int((examples[k][1] != IGNORED).sum()) for k in range(2)]
     with pytest.raises(ValueError, match=r"^file: has nothing to train on; 1 chat.*--data.context"):
-        tokenize([("b", Chat(chats["b"]))], tokenizer(), 24, "file")
+        tokenize([("b", Chat(chats["b"]))], model(), 24, "file")
 
 
 def test_a_template_that_refuses_a_chat() -> None:
-    made = tokenizer("{{ raise_exception('roles must alternate') }}")
+    made = model("{{ raise_exception('roles must alternate') }}")
     with pytest.raises(ValueError, match=r"^a, line 2: the chat does not suit .*roles must alternate\Z"):
         tokenize([("a, line 2", Chat(turns("q", "a")))], made, 24, "")

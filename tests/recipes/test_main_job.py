@@ -133,8 +133,7 @@ def test_pictures(nodes: list[Path]) -> None:
     with torch.no_grad():
         logits = model(torch.stack([transform(Image.open(file)) for file in files]))
     labels = torch.tensor([int(file.parent.name) for file in files])
-    # The last messages arrive after the last validation, so the two models are not quite the same.
-    assert float(torch.nn.functional.cross_entropy(logits, labels)) == pytest.approx(loss, rel=0.25)
+    assert float(torch.nn.functional.cross_entropy(logits, labels)) == pytest.approx(loss, rel=1e-3)
     assert (logits.argmax(1) == labels).float().mean() > 0.45  # of three classes
     weights = [m.layer3[0].conv1.weight.flatten() for m in (model, original)]
     assert torch.cosine_similarity(*weights, dim=0) > 0.95

@@ -1,35 +1,45 @@
-"""Tokenize a chat by the model's template, and find the tokens of its answers."""
+"""Tokenize a chat by the model's template, such that every answer is trained on whole, once, and with its end."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from .records import Chat, Message
+from . import written
+from .messages import Message
+from .records import Chat
+from .template import GUARD, STAND_IN, Span, Template, plain_template
 
-PLAIN_TEMPLATE = (
-    "{% for message in messages %}"
-    "{{ message['role'] | capitalize }}: {{ message['content'] }}"
-    "{% if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}{{ '\\n' }}"
-    "{% endfor %}"
-    "{% if add_generation_prompt %}Assistant:{% endif %}"
-)
-"""The template of models that have none."""
-_MARKERS = re.compile(r"\{%-?\s*generation\s*-?%\}")
-_STAND_IN = "\ue000"  # a private character, which no template writes or trims
-
-Span = tuple[int, int]
+Tokens = tuple[list[int], list[bool]]
+"""Tokens, and for each whether it is trained on."""
 
 
-def plain_template(tokenizer: Any) -> str:
-    """Return :data:`PLAIN_TEMPLATE`, with the start token if the tokenizer begins texts with it."""
-    starts = tokenizer.bos_token_id is not None and tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id
-    return "{{ bos_token }}" * starts + PLAIN_TEMPLATE
+class LostError(ValueError):
+    """The template loses a part of a chat. The message continues "the template ..."."""
+
+
+class UnspellableError(ValueError):
+    """No tokens spell an answer. The message continues "chats with ..."."""
+
+
+@dataclass
+class _Draft:
+    """The text of a chat up to its last answer, and the answers in it that are trained on, by their index."""
+
+    text: str
+    answers: dict[int, Span]
 
 
 class ChatTokens:
     """Tokenizes chats. An answer is what the model has to write: the assistant's message and the token that ends it.
+
+    Templates are made for prompting, and many lose something of an answer. This is mended where the meaning is clear:
+
+    * Spaces that the template trims stay.
+    * A last answer without an end gets one, and reasoning that the template cuts from it is put back.
+    * An earlier answer that has lost something, such as its reasoning, becomes the last one of an example of its own.
 
     Args:
         tokenizer: One of ``transformers``.
@@ -37,67 +47,196 @@ class ChatTokens:
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
-        self.template = tokenizer.get_chat_template() if tokenizer.chat_template else plain_template(tokenizer)
-        special = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()}
-        longest_first = sorted((token for token in special if token.strip()), key=len, reverse=True)
-        self._end_of_turn = re.compile(rf"\s*(?:{'|'.join(map(re.escape, longest_first))})")
+        given = tokenizer.chat_template or plain_template(tokenizer)
+        sources = given if isinstance(given, dict) else {"default": given}
+        if "default" not in sources:
+            raise ValueError(f"the model has the templates {', '.join(sources)}: give one with --model.chat_template")
+        self.template = Template(tokenizer, sources["default"])
+        self.tool_template = Template(tokenizer, sources["tool_use"]) if "tool_use" in sources else self.template
+        self.ends = list(dict.fromkeys([*self.template.ends, *self.tool_template.ends, tokenizer.eos_token]))
+        """The tokens at which the trained model must stop."""
+        self._end = re.compile(rf"\s*(?:{'|'.join(map(re.escape, sorted(self.ends, key=len, reverse=True)))})")
 
-    def __call__(self, chat: Chat) -> tuple[list[int], list[bool]]:
-        """Return the tokens, and for each whether it belongs to an answer."""
-        if _MARKERS.search(self.template) and self.tokenizer.is_fast:
-            marked = self._apply(
-                chat, chat.messages, tokenize=True, return_dict=True, return_assistant_tokens_mask=True
-            )
-            return list(marked["input_ids"]), [bool(flag) for flag in marked["assistant_masks"]]
-        text = self._apply(chat, chat.messages)
-        spans = [self._answer(chat, k, text) for k, message in enumerate(chat.messages) if is_answer(message)]
-        if not self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
+    def __call__(self, chat: Chat) -> list[Tokens]:
+        """Return the examples of a chat; most chats have one.
+
+        Raises:
+            LostError: the template loses something that cannot be put back.
+            UnspellableError: the tokenizer does.
+        """
+        template = self.tool_template if chat.tools else self.template
+        if template.repeats:
+            raise LostError("writes each answer twice")
+        messages = [self._bare(message) for message in chat.messages]
+        waiting = [k for k, message in enumerate(messages) if is_answer(message)]
+        examples = []
+        while waiting:
+            draft = self._draft(template, Chat(messages[: waiting[-1] + 1], chat.tools), waiting)
+            examples.append(self._tokens(draft, messages))
+            waiting = [k for k in waiting if k not in draft.answers]
+        return examples[::-1]
+
+    def _bare(self, message: Message) -> Message:
+        """Remove the start and end tokens that a content was formatted with: the template adds them."""
+        content: str = message["content"]
+        if self.tokenizer.bos_token:
+            content = content.removeprefix(self.tokenizer.bos_token)
+        if message["role"] != "assistant":
+            return {**message, "content": content}
+        while end := next((end for end in self.ends if content.rstrip().endswith(end)), None):
+            content = content.rstrip().removesuffix(end)
+        if is_answer(message) and any(end in content for end in self.ends):
+            raise UnspellableError("the token that ends an answer within an answer")
+        return {**message, "content": content}
+
+    # ------------------------------------------------------------------ text
+
+    def _draft(self, template: Template, chat: Chat, waiting: list[int]) -> _Draft:
+        """Write a chat that ends with an answer, and find those of the waiting answers that have lost nothing."""
+        last, answer = waiting[-1], chat.messages[-1]
+        messages = [_guarded(message) if k in waiting else message for k, message in enumerate(chat.messages)]
+        text = template.write(messages, chat.tools)
+        spans = self._spans(template, messages, chat.tools, text, waiting)
+        start, end = spans.pop(last)
+        if written.lost_from(answer, text[start:end]):
+            mended, (start, end) = self._verbatim(template, messages, chat.tools, answer)
+            if lost := written.lost_from(answer, mended[start:end]):
+                raise LostError(f"{lost} of message {last + 1}")
+            spans = {k: span for k, span in spans.items() if text[: span[1]] == mended[: span[1]]}
+            text = mended
+        for k, message in enumerate(chat.messages[:-1]):
+            if k not in waiting and written.lacks(text, message):
+                what = "with a tool call" if "tool_calls" in message else f"of the role {message['role']!r}"
+                raise LostError(f"leaves out message {k + 1}, {what}")
+        if not self._is_ended(text[start:end]):
+            closing = template.call_closing if "tool_calls" in answer else template.ends[0]
+            text = text[:end] + closing
+            end = len(text)
+        whole = {
+            k: span
+            for k, span in spans.items()
+            if span[1] <= start and self._is_whole(chat.messages[k], text[slice(*span)])
+        }
+        return _Draft(text, {**whole, last: (start, end)})
+
+    def _is_whole(self, answer: Message, found: str) -> bool:
+        """Check that a passage has an answer, its end, and no later turn."""
+        end = self._end.search(found)
+        ends_there = end is not None and not self._end.sub("", found[end.start() :]).strip()
+        return ends_there and not written.lost_from(answer, found)
+
+    def _is_ended(self, answer: str) -> bool:
+        return answer.rstrip().endswith(tuple(self.ends))
+
+    def _verbatim(
+        self, template: Template, messages: list[Message], tools: list[Any] | None, answer: Message
+    ) -> tuple[str, Span]:
+        """Write the last answer past the template, which only sees a stand-in. Return the text, and the answer in it."""
+        content = answer["content"]
+        if "reasoning_content" in answer and "</think>" in template.source:
+            content = f"<think>\n{answer['reasoning_content'].strip()}\n</think>\n\n{content}"
+        other = {key: value for key, value in answer.items() if key != "reasoning_content"} | {"content": STAND_IN}
+        messages = [*messages[:-1], other]
+        text = template.write(messages, tools)
+        start, end = self._spans(template, messages, tools, text, [len(messages) - 1])[len(messages) - 1]
+        head, found, tail = text[:end].partition(STAND_IN)
+        if not found:
+            return text, (start, end)
+        if "</think>" in content and (empty := re.search(r"(<think>)?\s*</think>\s*\Z|<think>\s*\Z", head)):
+            head = head[: empty.start()]  # the template has filled in that there is no reasoning
+        text = head + content + tail
+        return text, (min(start, len(head)), len(text))
+
+    def _spans(
+        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, indices: list[int]
+    ) -> dict[int, Span]:
+        """Find answers in the text of their chat, each with its end if one follows."""
+        spans = {k: self._span(template, messages, tools, text, k) for k in indices}
+        # Markers do not tell the answers apart: they only widen what is found, and only if all answers count.
+        if len(indices) == sum(message["role"] == "assistant" for message in messages):
+            marks = template.marks(messages, tools, text)
+            for k, (start, end) in spans.items():
+                own = [mark for mark in marks if mark[0] < end and start < mark[1]]
+                spans[k] = min([start, *(mark[0] for mark in own)]), max([end, *(mark[1] for mark in own)])
+        for k, (start, end) in spans.items():
+            if self._is_ended(text[start:end]):
+                continue
+            if text.startswith(template.closing, end):
+                spans[k] = start, end + len(template.closing)
+            elif closing := self._end.match(text, end):
+                spans[k] = start, closing.end()
+        return spans
+
+    def _span(
+        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, index: int
+    ) -> Span:
+        """Find the characters of one answer."""
+        if index:
+            before = _part(template, messages[:index], tools, prompt=True)
+            after = text if index + 1 == len(messages) else _part(template, messages[: index + 1], tools)
+            if before and after.startswith(before) and text.startswith(after):
+                prompts = before != _part(template, messages[:index], tools)  # else the role's header would count
+                if prompts and self._is_ended(after[len(before) :]):
+                    return len(before), len(after.rstrip())
+        # The template writes a turn differently once others follow: see what changes with another content.
+        other = [*messages[:index], {"role": "assistant", "content": STAND_IN}, *messages[index + 1 :]]
+        head, found, tail = _part(template, other, tools).partition(STAND_IN)
+        if not found:
+            return 0, 0
+        start = _common(head, text)
+        return start, len(text) - _common(tail[::-1], text[start:][::-1])
+
+    # ------------------------------------------------------------------ tokens
+
+    def _tokens(self, draft: _Draft, messages: list[Message]) -> Tokens:
+        """Tokenize a draft, and hold the decoded answers against the messages."""
+        text, spans = draft.text, list(draft.answers.values())
+        if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
+            encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+            ids = list(encoded["input_ids"])
+            # Some tokenizers give a token of spaces no width.
+            places = [(min(start, end - 1), end) for start, end in encoded["offset_mapping"]]
+            trained = [any(start < last and end > first for first, last in spans) for start, end in places]
+        else:
             ids = self._encode(text)
             counted = [[_common(self._encode(text[:end]), ids) for end in span] for span in spans]
-            return ids, [any(first <= k < last for first, last in counted) for k in range(len(ids))]
-        encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-        # Some tokenizers give a token of spaces no width.
-        places = [(min(start, end - 1), end) for start, end in encoded["offset_mapping"]]
-        return encoded["input_ids"], [
-            any(start < last and end > first for first, last in spans) for start, end in places
-        ]
+            trained = [any(first <= k < last for first, last in counted) for k in range(len(ids))]
+        answers = [token for token, flag in zip(ids, trained, strict=True) if flag]
+        decoded = self.tokenizer.decode(answers, clean_up_tokenization_spaces=False)
+        for k in draft.answers:
+            for _, spellings in written.parts(messages[k]):
+                if not any(written.spells(decoded, spelling) for spelling in spellings):
+                    raise UnspellableError("characters in an answer that the tokenizer lacks")
+        if ids[:2] == [self.tokenizer.bos_token_id] * 2:
+            return ids[1:], trained[1:]
+        return ids, trained
 
     def _encode(self, text: str) -> list[int]:
         return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
-    def _apply(self, chat: Chat, messages: list[Message], tokenize: bool = False, **options: Any) -> Any:
-        return self.tokenizer.apply_chat_template(
-            messages, tools=chat.tools, chat_template=self.template, tokenize=tokenize, **options
-        )
-
-    def _answer(self, chat: Chat, index: int, text: str) -> Span:
-        """Find the characters of one answer in the text of the whole chat."""
-        messages = chat.messages
-        if index:
-            before = self._apply(chat, messages[:index], add_generation_prompt=True)
-            after = self._apply(chat, messages[: index + 1])
-            prompts = before != self._apply(chat, messages[:index])  # else the role's header would count as answer
-            if prompts and after.startswith(before) and text.startswith(after):
-                return len(before), self._end(text, len(after.rstrip()), len(after))
-        # The template writes a turn differently once others follow: see what changes with another content.
-        other = [*messages[:index], {"role": "assistant", "content": _STAND_IN}, *messages[index + 1 :]]
-        head, found, tail = self._apply(chat, other).partition(_STAND_IN)
-        if not found:
-            raise ValueError(f"it leaves out message {index + 1}")
-        start = _common(head, text)
-        end = len(text) - _common(tail[::-1], text[start:][::-1])
-        return start, self._end(text, end, len(text))
-
-    def _end(self, text: str, end: int, limit: int) -> int:
-        """Extend an answer over the token that ends its turn."""
-        closing = self._end_of_turn.match(text, end, limit)
-        return closing.end() if closing else end
-
 
 def is_answer(message: Message) -> bool:
     """Check for a message of the assistant that is not empty, and not excluded by ``"weight": 0``."""
-    said = bool(message["content"] or message.get("tool_calls"))
+    said = bool(message["content"].strip() or message.get("tool_calls"))
     return message["role"] == "assistant" and said and message.get("weight") != 0
+
+
+def _part(template: Template, messages: list[Message], tools: list[Any] | None, prompt: bool = False) -> str:
+    """Write a chat that was cut or changed; nothing if the template refuses it, such as for a tool's result without a call."""
+    from jinja2 import TemplateError
+
+    try:
+        return template.write(messages, tools, prompt=prompt)
+    except TemplateError:
+        return ""
+
+
+def _guarded(answer: Message) -> Message:
+    """Keep the template from trimming an answer."""
+    thought, visible = written.without_thought(answer["content"])
+    if not visible.strip() or visible == visible.strip():
+        return answer
+    return {**answer, "content": f"{thought}{GUARD}{visible}{GUARD}"}
 
 
 def _common(one: Sequence[Any], other: Sequence[Any]) -> int:

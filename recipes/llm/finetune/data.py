@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import math
 import os
+import warnings
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
@@ -22,14 +23,17 @@ from lightning_dopt.strategies.resume.rank_files import RankFiles
 from lightning_dopt.tools import check_float, check_int
 
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
-from . import files, rows
-from .chats import plain_template
+from ...wording import listed
+from . import files, preview, rows
 from .examples import IGNORED, Examples, tokenize
+from .pretrained import Tokenization
 from .records import Columns, Record
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 _CONTEXT = 1024
+_READER = 2
+"""Is raised when the same files may give other tokens than before; a run then continues although its digests differ."""
 _SAMPLE_PROMPT = 16
 """Tokens of a text that a sample continues."""
 
@@ -44,7 +48,7 @@ class TextData(LightningDataModule):
     only how many examples they have.
 
     Args:
-        path: A file (JSONL, JSON, CSV, TSV, parquet or text) or a folder of them; ``None`` takes the example chats of the package.
+        path: A file (JSONL, JSON, CSV, TSV, parquet, Arrow or text) or a folder of them; ``None`` takes the example chats.
         val_path: The same for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
         val_fraction: The share of the examples that is held out; 0 trains without validation.
         max_val: The largest number of examples that is held out.
@@ -91,19 +95,26 @@ class TextData(LightningDataModule):
             self.encoding = None if encoding is None else codecs.lookup(encoding).name
         except LookupError as error:
             raise InputError(f"--data.encoding={encoding}: unknown; such as utf-8, cp1252 or gb18030") from error
-        self._files, self._val_files = files.splits(self.path, files.find(self.path, "--data.path"))
+        splits = files.splits(self.path, files.find(self.path, "--data.path"))
         if val_path is not None:
-            self._val_files = files.find(val_path, "--data.val_path")
-            held_out = {file.resolve() for file in self._val_files}
-            self._files = [file for file in self._files if file.resolve() not in held_out]
-            if not self._files:
+            held_out = files.find(val_path, "--data.val_path")
+            places = {file.resolve() for file in held_out}
+            splits = {name: [file for file in own if file.resolve() not in places] for name, own in splits.items()}
+            splits |= {"val": held_out, "test": splits["test"] + splits["val"]}
+            if not splits["train"]:
                 raise InputError(
                     f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on"
                 )
+        self._files, self._val_files, self._other_files = splits["train"], splits["val"], splits["test"]
+        if others := self._other_files:
+            message = f"{self.path}: {len(others)} file(s) of other splits are left out: {listed(others, 3)}"
+            warnings.warn(message, stacklevel=1)
         for chosen in filter(None, (self._files, self._val_files)):
             self._look_into(chosen)
         self.tokens_per_example = 1.0
         """The mean number of tokens with a loss in the training examples of all ranks."""
+        self.has_chats = False
+        """After ``setup``: whether any rank has chats."""
 
     def _look_into(self, chosen: list[Path]) -> None:
         """Read the first record of each file: most mistakes show there, before other ranks wait for this one."""
@@ -126,29 +137,31 @@ class TextData(LightningDataModule):
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
         privacy = next((callback for callback in callbacks if isinstance(callback, DifferentialPrivacy)), None)
         self.private = privacy is not None
-        self.train, self.val = on_every_rank(self.trainer, lambda: self._read(module), tell_cause=not self.private)
+        self.train, self.val = on_every_rank(
+            self.trainer, lambda: self._read(module.tokenization), tell_cause=not self.private
+        )
         if privacy is not None:
             self.train.fingerprint = self.val.fingerprint = self._site()
             privacy.private_validation |= any(gather(self.trainer, not self._val_files))  # held out of private examples
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self.train))
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
-        tokens = "" if self.private else f" with {int(self.train.targets.sum()):,} tokens"
         own = {
             "replica": self._shares.replica,
             "fingerprint": self.train.fingerprint,
             "tokens": 1.0 if self.private else self.train.targets[self._shares.own].double().mean().item(),
             "chats": self.train.examples.chats + self.val.examples.chats > 0,
             "batch_size": self.batch_size,
-            "line": f"{self.path}: {len(self.train):,} examples{tokens} to train on, {len(self.val):,} for validation",
+            "line": self._counts(),
         }
         ranks = gather(self.trainer, own)
         if len({rank["batch_size"] for rank in ranks}) > 1:
             raise InputError(f"--data.batch_size must be equal on all ranks, not {[r['batch_size'] for r in ranks]}")
         self.tokens_per_example = sum(rank["tokens"] for rank in ranks) / len(ranks)
         self._fingerprints = {rank["replica"]: rank["fingerprint"] for rank in ranks}
-        if any(rank["chats"] for rank in ranks) and not module.tokenizer.chat_template:
-            module.tokenizer.chat_template = plain_template(module.tokenizer)  # is exported with the model
+        self.has_chats = any(rank["chats"] for rank in ranks)
+        rank_zero_info(self._file_names(3))
+        rank_zero_info(self._column_names())
         for fingerprint, line in {rank["fingerprint"]: rank["line"] for rank in ranks}.items():
             readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
             rank_zero_info(f"rank {', '.join(readers)}: {line}")
@@ -171,16 +184,25 @@ class TextData(LightningDataModule):
         first = 0 if self.same_data else ranks.index(ranks[self.trainer.global_rank])
         return f"{size} examples of rank {first}"
 
-    def _read(self, module: Any) -> tuple[Split, Split]:
-        limit = module.max_context
+    def _read(self, model: Tokenization) -> tuple[Split, Split]:
+        limit = model.max_context
         if self.context is not None and limit is not None and self.context > limit:
-            raise InputError(f"--data.context={self.context}: {module.name} takes at most {limit} tokens")
+            raise InputError(f"--data.context={self.context}: {model.name} takes at most {limit} tokens")
         self._context = self.context or min(_CONTEXT, limit or _CONTEXT)
-        examples = tokenize(self._records(self._files), module.tokenizer, self._context, self.path)
-        everything = torch.arange(len(examples))
+        self.columns = Columns(self.columns.names)  # counts from 0
+        examples = tokenize(self._records(self._files), model, self._context, self.path, private=self.private)
         if self._val_files:
-            val = tokenize(self._records(self._val_files), module.tokenizer, self._context, str(self._val_files[0]))
-            return Split(examples, everything), Split(val, torch.arange(len(val)))
+            val = tokenize(self._records(self._val_files), model, self._context, str(self._val_files[0]))
+            splits = Split(examples, torch.arange(len(examples))), Split(val, torch.arange(len(val)))
+        else:
+            splits = self._hold_out(examples)
+        if self.columns.unused:
+            message = f"{self.path}: unused columns: {listed(map(repr, sorted(self.columns.unused)), 30)}"
+            warnings.warn(f"{message}; --data.columns names those to train on", stacklevel=1)
+        return splits
+
+    def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
+        everything = torch.arange(len(examples))
         # By their hashes, so that copies of an example are on one side, and ranks agree without a seed.
         distinct = examples.digests.unique()
         count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
@@ -191,6 +213,50 @@ class TextData(LightningDataModule):
             )
         held_out = torch.isin(examples.digests, distinct[:count])
         return Split(examples, everything[~held_out]), Split(examples, everything[held_out])
+
+    # ------------------------------------------------------------------ reports
+
+    def preview(self, model: Tokenization, examples: int = 3, sheet: str | None = None) -> str:
+        """Read the files, and return the report of ``dopt data``.
+
+        Args:
+            model: From :meth:`CausalLM.without_weights`.
+            examples: The number of training examples that are shown, spread over the files.
+            sheet: Is for pictures only.
+        """
+        self.train, self.val = train, val = self._read(model)
+        lines = [self._file_names(20), self._column_names(), self._counts()]
+        for name, split in (("training", train), ("validation", val)):
+            if len(split):
+                lengths, trained = preview.spread(split.examples.lengths[split.indices]), preview.spread(split.targets)
+                lines.append(f"tokens in an example for {name}: {lengths}; with a loss: {trained}")
+        if seen := int(torch.isin(val.examples.digests[val.indices], train.examples.digests[train.indices]).sum()):
+            lines.append(f"{seen:,} example(s) for validation are also trained on")
+        stops = model.stops_after_training(chats=train.examples.chats > 0)
+        lines.append(f"the trained model stops at: {listed(model.tokenizer.decode([stop]) for stop in stops)}")
+        lines += dict.fromkeys(train.examples.notes + val.examples.notes)
+        for index in torch.linspace(0, len(train) - 1, min(examples, len(train))).round().long().tolist():
+            row = train.examples.table[int(train.indices[index])]
+            lines += [
+                "",
+                f"example {index + 1:,} of {len(train):,}; {preview.LEGEND}",
+                preview.marked(row, model.tokenizer),
+            ]
+        return "\n".join(lines)
+
+    def _file_names(self, most: int) -> str:
+        val = listed(self._val_files, most) if self._val_files or not self.val_fraction else "some of its examples"
+        left_out = f"; left out: {listed(self._other_files, most)}" if self._other_files else ""
+        return f"training: {listed(self._files, most)}; validation: {val}{left_out}"
+
+    def _column_names(self) -> str:
+        used, unused = (listed(map(repr, sorted(names)), 30) for names in (self.columns.used, self.columns.unused))
+        return f"columns used: {used}; unused: {unused}"
+
+    def _counts(self) -> str:
+        """Other ranks get this line, so in a private run it has only the numbers of examples."""
+        tokens = "" if self.private else f" with {int(self.train.targets.sum()):,} tokens"
+        return f"{self.path}: {len(self.train):,} examples{tokens} to train on, {len(self.val):,} for validation"
 
     # ------------------------------------------------------------------ loaders
 
@@ -241,7 +307,7 @@ class TextData(LightningDataModule):
     def state_dict(self) -> dict[str, Any]:
         """What a resumed run must have in common with this one."""
         options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
-        return {"options": options, "fingerprints": self._fingerprints}
+        return {"options": options, "fingerprints": self._fingerprints, "reader": _READER}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Refuse to continue a run with other data.
@@ -257,8 +323,14 @@ class TextData(LightningDataModule):
             if now["options"][name] != value:
                 raise another_run(trainer, f"--data.{name} {value}, not {now['options'][name]}")
         for replica, fingerprint in state_dict["fingerprints"].items():
-            if self._fingerprints.get(replica, fingerprint) != fingerprint:
+            if self._fingerprints.get(replica, fingerprint) == fingerprint:
+                continue
+            if state_dict.get("reader") == _READER:
                 raise another_run(trainer, f"other training examples on rank {replica}")
+            rank_zero_warn(
+                f"{trainer.ckpt_path} was trained on other tokens on rank {replica}, of other files or as an earlier release "
+                "read them; its run continues with the present ones, and may validate on examples that it has seen"
+            )
 
 
 def another_run(trainer: Any, difference: str) -> InputError:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import re
+import warnings
 from pathlib import Path
 
-from lightning_dopt.files import COMPRESSED, suffix, walk
-from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.files import COMPRESSED, read_text, suffix, walk
 
 from ...sites import InputError
+from ...splits import split_of_path
+from ...wording import listed
 
 FORMATS = {
     ".jsonl": "json",
@@ -17,13 +20,13 @@ FORMATS = {
     ".csv": "table",
     ".tsv": "table",
     ".parquet": "parquet",
+    ".arrow": "arrow",
     ".txt": "text",
     ".text": "text",
     ".md": "text",
 }
 """The format of a file by its extension."""
-_NOTES = re.compile(r"(readme|license|licence|notice|dataset_infos?)(\.|$)", re.IGNORECASE)
-_SPLITS = {"train": "train|training", "val": "val|valid|validation|dev|eval", "test": "test"}
+_NOTES = re.compile(r"(readme|license|licence|notice|dataset_infos?|dataset_dict)(\.|$)", re.IGNORECASE)
 _KNOWN = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSED)}"
 
 
@@ -45,26 +48,47 @@ def find(path: str, option: str) -> list[Path]:
         if format_of(root) is None:
             raise InputError(f"{option}={path}: unknown format; known are {_KNOWN}")
         return [root]
-    visible = sorted(file for file in walk(root) if not _NOTES.match(file.name))
+    visible = _without_bookkeeping(sorted(file for file in walk(root) if not _NOTES.match(file.name)))
     files = [file for file in visible if format_of(file) is not None]
     if not files:
         raise InputError(f"{option}={path}: the folder has no data file; known are {_KNOWN}")
     if others := [file for file in visible if format_of(file) is None]:
-        rank_zero_warn(f"{path}: {len(others)} file(s) of unknown format are left out, such as {others[0]}")
+        warnings.warn(
+            f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}", stacklevel=1
+        )
     return files
 
 
-def splits(path: str, files: list[Path]) -> tuple[list[Path], list[Path]]:
-    """Separate training from validation files in a folder with a ``train`` split; its ``test`` split is left out."""
+def _without_bookkeeping(files: list[Path]) -> list[Path]:
+    """Of a folder that ``Dataset.save_to_disk`` has written, keep the shards: the caches next to them repeat their rows."""
+    for state in [file for file in files if file.name == "state.json"]:
+        try:
+            shards = {shard["filename"] for shard in json.loads(read_text(state))["_data_files"]}
+        except (ValueError, KeyError, TypeError):  # a data file of that name
+            continue
+        if missing := shards - {file.name for file in files if file.parent == state.parent}:
+            raise InputError(f"{state.parent}: lacks {min(missing)}, which save_to_disk has written")
+        files = [file for file in files if file.parent != state.parent or file.name in shards]
+    return files
+
+
+def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
+    """Sort the files of a folder into ``train``, ``val`` and ``test``; those without the name of a split are trained on.
+
+    Raises:
+        InputError: there are several splits, and none to train on.
+    """
     root = Path(path).expanduser()
-    found = {file: _split_of(str(file.relative_to(root))) for file in files}
-    if "train" not in found.values():
-        return files, []
-    if tests := [file for file in files if found[file] == "test"]:
-        rank_zero_warn(f"{path}: {len(tests)} file(s) of the test split are left out, such as {tests[0]}")
-    return [file for file in files if found[file] in ("train", None)], [file for file in files if found[file] == "val"]
-
-
-def _split_of(name: str) -> str | None:
-    words = re.split(r"[^a-z]+", name.lower())
-    return next((split for split, known in _SPLITS.items() if set(known.split("|")) & set(words)), None)
+    names = {file: file.relative_to(root).parts for file in files}
+    has_train = any(split_of_path(parts) == "train" for parts in names.values())
+    found: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
+    for file, parts in names.items():
+        # Among documents, "dev guide.md" is a title.
+        alone = format_of(file) == "text" and not has_train
+        stems = [part.partition(".")[0] for part in parts] if alone else parts
+        found[split_of_path(stems, alone=alone) or "train"].append(file)
+    if found["train"]:
+        return found
+    if found["val"] and found["test"]:
+        raise InputError(f"--data.path={path}: has files for validation and testing only; name the one to train on")
+    return {"train": files, "val": [], "test": []}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import zlib
+from collections.abc import Iterable
 from typing import Any, Literal
 
 import torch
@@ -13,18 +14,20 @@ from torch.nn import functional
 from torchmetrics.text import Perplexity
 
 from lightning_dopt import export
-from lightning_dopt.export import causal_lm
-from lightning_dopt.files import first_line, read_text
-from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
+from lightning_dopt.lightning import ModelParallelStrategy
 from lightning_dopt.pipeline.families import family_of
-from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
+from lightning_dopt.strategies import PipelineStrategy, ShardedSiteStrategy, SiteStrategy, ZerothOrderStrategy
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from ...length import WholeRun
 from ...rates import planned_factor, rate_factor
-from ...sites import InputError, gather
+from ...sites import InputError, can_compare, gather
+from . import pretrained
 from .data import TextData, another_run
 from .examples import IGNORED
+from .pretrained import Tokenization
 from .samples import generate
+from .template import plain_template
 
 _RUN = "lightning_dopt.llm_finetune"
 """Entry of a checkpoint with what a resumed run must have in common with it."""
@@ -32,7 +35,7 @@ _LOGGED = 2
 """Examples of a batch that ``train/loss`` is of in a private run."""
 
 
-class CausalLM(LightningModule):
+class CausalLM(WholeRun):
     """Fine-tunes a causal language model of ``transformers`` on the batches of :class:`TextData`.
 
     The loss of a batch is the sum over its tokens, divided by the number of tokens in an average batch. So every token has the
@@ -51,6 +54,10 @@ class CausalLM(LightningModule):
         chat_template: A file with a Jinja template, in place of the model's.
         samples: The number of samples that are generated after training.
         sample_tokens: The largest number of tokens in each.
+        attention: The ``attn_implementation`` of ``transformers``, such as ``sdpa`` or ``eager``; ``None`` lets it choose.
+        ignore_weights: Patterns of weights, such as ``v_head.*``, that the files may lack or the model may leave out.
+        default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
+        default_steps: Its optimizer steps.
 
     Raises:
         ValueError: an option out of range, or a model that cannot be loaded.
@@ -69,8 +76,12 @@ class CausalLM(LightningModule):
         chat_template: str | None = None,
         samples: int = 3,
         sample_tokens: int = 48,
+        attention: str | None = None,
+        ignore_weights: list[str] | None = None,
+        default_epochs: int | None = None,
+        default_steps: int | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(default_epochs, default_steps)
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
@@ -85,11 +96,12 @@ class CausalLM(LightningModule):
                 f"--model.dtype={dtype}: would round small updates away; add --model.lora 8, or take --trainer.precision "
                 "bf16-mixed instead"
             )
-        self.model, self.tokenizer = _load(self.name, lora, dtype)
-        if chat_template is not None:
-            self.tokenizer.chat_template = read_text(chat_template)
+        self.tokenization = self.without_weights(name, lora=lora, chat_template=chat_template)
+        self.tokenizer = self.tokenization.tokenizer
+        self.max_context = self.tokenization.max_context
+        self.model = pretrained.load(self.name, lora, dtype, attention, ignore_weights or ())
+        self._processor_files = pretrained.processor_files(self.name, self.model.config)
         config = self.model.config.get_text_config()
-        self.max_context: int | None = getattr(config, "max_position_embeddings", None)
         if activation_checkpointing:
             if not self.model.supports_gradient_checkpointing:
                 raise InputError(f"--model.activation_checkpointing: {type(self.model).__name__} does not support it")
@@ -102,6 +114,15 @@ class CausalLM(LightningModule):
         self._pretrained = _digest(self.model)
         self._about: dict[str, Any] | None = None
 
+    @classmethod
+    def without_weights(cls, name: str, *, lora: int = 0, chat_template: str | None = None, **_: Any) -> Tokenization:
+        """Return what :meth:`TextData.preview` needs of the module with these arguments."""
+        return Tokenization.of(os.path.expanduser(name), chat_template, adapter=lora > 0)
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return what all ranks and sites must agree on, besides the weights: digests of the tokenizer and the template."""
+        return self.tokenization.facts()
+
     def setup(self, stage: str) -> None:
         """Refuse ranks that have loaded different models or options. Collective."""
         if stage != "fit":
@@ -109,12 +130,26 @@ class CausalLM(LightningModule):
         if not isinstance(self.trainer.datamodule, TextData):  # type: ignore[attr-defined]
             raise InputError(f"{type(self).__name__} trains on the data module TextData")
         self._check_pipeline()
-        first, *others = gather(self.trainer, self._run())
-        for rank, other in enumerate(others, 1):
+        (first, first_facts), *others = gather(self.trainer, (self._run(), self.shared_facts()))
+        for rank, (other, facts) in enumerate(others, 1):
             if difference := _difference(other, first):
                 raise InputError(
                     f"rank {rank} has {difference} as on rank 0: give all ranks the same model and options"
                 )
+            if unequal := [name for name in facts if facts[name] != first_facts[name]]:
+                raise InputError(f"{unequal[0]} differs between rank {rank} and rank 0: give all ranks the same")
+        self._adopt_format()
+
+    def _adopt_format(self) -> None:
+        """Give the model the template and the stop tokens that it is trained with, for its samples and its export."""
+        has_sites = isinstance(self.trainer.strategy, SiteStrategy | ShardedSiteStrategy)
+        chats = self._data.has_chats or has_sites or not can_compare(self.trainer)  # others may bring chats later
+        if chats and not self.tokenizer.chat_template:
+            self.tokenizer.chat_template = plain_template(self.tokenizer)
+        stops = self.tokenization.stops_after_training(chats)
+        if stops != list(self.tokenization.stops):
+            self.model.generation_config.eos_token_id = stops
+        self._about = None
 
     def _check_pipeline(self) -> None:
         strategy = self.trainer.strategy
@@ -167,6 +202,14 @@ class CausalLM(LightningModule):
         """Log the loss by the perplexity: Lightning's own weighted mean rounds the ranks' mean number of tokens down."""
         self.log("val/loss", self.perplexity.compute().log(), prog_bar=True, sync_dist=True)
 
+    def validation_metrics(self, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
+        """See :class:`WholeRun`."""
+        for batch in batches:
+            self.perplexity.update(*(tensor[None] for tensor in self._predict(batch)))
+        perplexity = self.perplexity.compute()
+        self.perplexity.reset()
+        return {"val/loss": perplexity.log(), "val/perplexity": perplexity}
+
     def configure_optimizers(self) -> Any:
         """AdamW, or SGD for a strategy without gradients; with a warm-up and a linear decay."""
         trained = [p for p in self.parameters() if p.requires_grad]
@@ -200,6 +243,7 @@ class CausalLM(LightningModule):
 
     def on_train_end(self) -> None:
         """Generate with a sharded model, which needs all ranks and their devices."""
+        super().on_train_end()
         if not (self.samples and self._sharded):
             return
         if not hasattr(self, "unshard"):  # split by tensor
@@ -241,7 +285,7 @@ class CausalLM(LightningModule):
         if self._about is None:
             config = self.model.config.get_text_config()
             config.use_cache = self._use_cache
-            self._about = export.describe(self.model, self.tokenizer)
+            self._about = export.describe(self.model, self.tokenizer, files=self._processor_files)
             config.use_cache = False
             name = os.path.abspath(self.name) if os.path.isdir(self.name) else self.name
             self._about["start"] = {"name": name, "lora": self.lora, "dtype": self.weights_dtype}
@@ -264,35 +308,6 @@ class CausalLM(LightningModule):
             saved = {**saved, "options": {"lora": saved["options"]["lora"]}}
         if difference := "another recipe" if saved is None else _difference(saved, now):
             raise another_run(trainer, difference) if trainer else InputError(f"the checkpoint has {difference}")
-
-
-def _load(name: str, lora: int, dtype: str) -> tuple[Any, Any]:
-    """Load a model and its tokenizer.
-
-    Raises:
-        InputError: with the cause in one line.
-    """
-    import transformers
-
-    if not os.path.isdir(name) and (os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1):
-        raise InputError(f"--model.name={name}: no such folder")
-    if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
-        adapter = "; it has a LoRA adapter: merge it into its model" * os.path.exists(f"{name}/adapter_config.json")
-        raise InputError(f"--model.name={name}: the folder has no config.json{adapter}")
-    try:
-        model = causal_lm.load(name, lora, dtype)
-        tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
-    except ModuleNotFoundError:
-        raise
-    except Exception as error:  # of the hub, safetensors or the model's own code
-        raise InputError(f"--model.name={name}: cannot load a causal language model: {first_line(error)}") from error
-    if type(model.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(
-        model.config, "is_decoder", False
-    ):
-        raise InputError(f"--model.name={name}: is no causal language model: it would see the tokens that it predicts")
-    if tokenizer.eos_token_id is None or not tokenizer("a", add_special_tokens=False)["input_ids"]:
-        raise InputError(f"--model.name={name}: has no tokenizer with a token for the end of a text")
-    return model, tokenizer
 
 
 def _digest(model: Any) -> int:

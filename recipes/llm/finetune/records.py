@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from ...sites import InputError
-
-Message = dict[str, Any]
+from .messages import Message, as_chat, as_list, as_messages, as_text, is_empty, normalized
 
 
 @dataclass(frozen=True)
@@ -35,24 +34,16 @@ _CHATS = ("messages", "conversations", "conversation", "chat", "dialog", "dialog
 _PROMPTS = ("prompt", "instruction", "question", "query", "user", "input")
 _ANSWERS = ("completion", "output", "response", "answer", "assistant", "target")
 _CONTEXTS = ("input", "context")
+_QUESTIONS = ("question", "query")
+"""They follow an ``instruction``. A ``prompt`` next to them usually contains them."""
 _TEXTS = ("text", "content", "document", "body")
-_ROLE_KEYS = ("role", "from", "speaker")
-_CONTENT_KEYS = ("content", "value", "text")
-_ROLES = {
-    **dict.fromkeys(("user", "human", "prompter"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai"), "assistant"),
-    **dict.fromkeys(("system", "developer"), "system"),
-    **dict.fromkeys(("tool", "function", "observation"), "tool"),
-}
-
-
-def normalized(name: str) -> str:
-    """Return a column name without case and surrounding spaces."""
-    return name.strip().lower()
+_SYSTEMS = ("system", "system_prompt", "system_message")
+_HISTORIES = ("history", "chat_history")
+_TOOLS = ("tools", "functions")
 
 
 class Columns:
-    """Chooses the columns of a row that are trained on.
+    """Chooses the columns of a row that are trained on, and counts the use of all.
 
     Args:
         names: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
@@ -65,6 +56,10 @@ class Columns:
         if names is not None and len(names) not in (1, 2):
             raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,ANSWER]")
         self.names = None if names is None else [normalized(name) for name in names]
+        self.used: Counter[str] = Counter()
+        """For each column, the rows that have taken its value."""
+        self.unused: Counter[str] = Counter()
+        """For each column, the rows that have a value in it and have not taken it."""
 
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the one or two of these columns that are trained on, or none."""
@@ -76,6 +71,10 @@ class Columns:
         )
         return chats or (prompts + answers if prompts and answers else texts)
 
+    def wanted(self, names: Sequence[str]) -> list[str]:
+        """Return all columns that a row with these may use."""
+        return [*self.fit(names), *_CONTEXTS, *_QUESTIONS, *_SYSTEMS, *_HISTORIES, *_TOOLS]
+
     def lacking(self, names: Iterable[str]) -> str:
         """Say that a row with these columns has none to train on."""
         found = ", ".join(repr(name[:30]) for name in list(names)[:8])
@@ -86,91 +85,96 @@ class Columns:
             "--data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
         )
 
-    @staticmethod
-    def is_chat(value: Any) -> bool:
-        """Check for a list of messages."""
-        first = value[0] if isinstance(value, list) and value else None
-        return isinstance(first, dict) and any(normalized(key) in _ROLE_KEYS for key in first)
-
     def record(self, row: Any) -> Record | None:
         """Convert a row; ``None`` if it is empty.
 
         Raises:
             ValueError: the cause, without the place.
         """
-        if _empty(row) or (isinstance(row, dict) and all(map(_empty, row.values()))):
+        if is_empty(row) or (isinstance(row, dict) and all(map(is_empty, row.values()))):
             return None
         if not isinstance(row, dict):
-            return Chat(_messages(row)) if isinstance(row, list) else Text(_text(row, "the row"))
+            return Chat(as_messages(row)) if isinstance(row, list) else Text(as_text(row, "the row"))
         if not self.fit(row):
             raise ValueError(self.lacking(row))
-        cells = {normalized(name): value for name, value in row.items()}
+        cells = _Cells(row)
         # A table with several kinds of rows has all columns in each row.
-        chosen = self.fit(name for name, value in cells.items() if not _empty(value)) or self.fit(cells)
+        record = self._record(cells, self.fit(cells.left) or self.fit(row))
+        self.used.update(cells.taken)
+        self.unused.update(cells.left.keys() | cells.shadowed)
+        return record
+
+    def _record(self, cells: _Cells, chosen: list[str]) -> Record:
+        first = cells.take(chosen[0])
         if len(chosen) == 2:
-            messages = self._pair(cells, *chosen)
-        elif _empty(cells[chosen[0]]):
-            return None
-        elif chosen[0] in _CHATS or self.is_chat(cells[chosen[0]]):
-            messages = _messages(_parsed(cells[chosen[0]], chosen[0]))
+            messages = self._pair(cells, first, *chosen)
+        elif first is None:
+            return Chat([]) if chosen[0] in _CHATS else Text("")
+        elif chosen[0] in _CHATS or as_chat(first):
+            messages = as_messages(as_list(first, chosen[0]))
+            answer = cells.first(_ANSWERS) if self.names is None else None
+            if answer and messages and messages[-1]["role"] != "assistant":  # the chat is its prompt
+                messages = _context(messages) + _answers(cells.take(answer), answer, listed=True)
         else:
-            return Text(_text(cells[chosen[0]], repr(chosen[0])))
-        if not _empty(cells.get("system")) and all(message["role"] != "system" for message in messages):
-            messages.insert(0, {"role": "system", "content": _text(cells["system"], "'system'")})
-        return Chat(messages, None if _empty(cells.get("tools")) else _parsed(cells["tools"], "tools"))
+            return Text(as_text(first, repr(chosen[0])))
+        if history := cells.first(_HISTORIES):
+            start = int(bool(messages) and messages[0]["role"] == "system")
+            messages[start:start] = _history(cells.take(history), history)
+        system = cells.first(_SYSTEMS)
+        if system and all(message["role"] != "system" for message in messages):
+            messages.insert(0, {"role": "system", "content": as_text(cells.take(system), repr(system))})
+        tools = cells.first(_TOOLS)
+        return Chat(messages, (as_list(cells.take(tools), tools) or None) if tools else None)
 
-    def _pair(self, cells: Mapping[str, Any], prompt: str, answer: str) -> list[Message]:
-        contexts = [name for name in _CONTEXTS if name != prompt and self.names is None and not _empty(cells.get(name))]
-        turns = []
-        for role, name, more in (("user", prompt, contexts), ("assistant", answer, [])):
-            if self.is_chat(cells[name]):
-                turns += _messages(cells[name])
-            else:
-                parts = [_text(cells[column], repr(column)) for column in (name, *more)]
-                turns.append({"role": role, "content": "\n\n".join(filter(None, parts))})
-        return turns
-
-
-def _empty(value: Any) -> bool:
-    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+    def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
+        if earlier := as_chat(value):
+            return _context(earlier) + _answers(cells.take(answer), answer, listed=True)
+        more = () if self.names is not None else _CONTEXTS + _QUESTIONS * (prompt == "instruction")
+        parts = [as_text(value, repr(prompt)), *(as_text(cells.take(name), repr(name)) for name in more)]
+        question = {"role": "user", "content": "\n\n".join(filter(None, parts))}
+        return [question, *_answers(cells.take(answer), answer, listed=False)]
 
 
-def _parsed(value: Any, column: str) -> Any:
-    """Parse JSON in a cell of a table."""
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except json.JSONDecodeError as error:
-        raise ValueError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
+class _Cells:
+    """The cells of a row that are not empty. Those that are never taken are unused."""
+
+    def __init__(self, row: Mapping[str, Any]) -> None:
+        filled = {name: value for name, value in row.items() if not is_empty(value)}
+        spelled = {normalized(name): name for name in filled}
+        self.left = {name: filled[spelling] for name, spelling in spelled.items()}
+        self.shadowed = set(filled) - set(spelled.values())
+        """Columns that differ from a later one only in case."""
+        self.taken: list[str] = []
+
+    def first(self, names: Iterable[str]) -> str | None:
+        return next((name for name in names if name in self.left), None)
+
+    def take(self, name: str) -> Any:
+        if name in self.left:
+            self.taken.append(name)
+        return self.left.pop(name, None)
 
 
-def _text(value: Any, what: str) -> str:
-    if isinstance(value, list) and all(isinstance(part, dict) and part.get("type") == "text" for part in value):
-        value = "".join(str(part.get("text") or "") for part in value)
-    if value is None:
-        return ""
-    if not isinstance(value, (str, int, float)):
-        raise ValueError(f"{what} must be a text, not {str(value)[:60]!r}")
-    text = json.dumps(value) if isinstance(value, bool) else str(value)
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise ValueError(f"{what} has half of a character, {text[error.start]!a}") from error
-    return text.replace("\r\n", "\n").strip()
+def _context(messages: list[Message]) -> list[Message]:
+    """Exclude the answers within a prompt from the loss."""
+    return [{**message, "weight": 0} if message["role"] == "assistant" else message for message in messages]
 
 
-def _messages(value: Any) -> list[Message]:
-    if not isinstance(value, list):
-        raise ValueError(f"a chat must be a list of messages, not {str(value)[:60]!r}")
-    return [_message(message, f"message {number}") for number, message in enumerate(value, 1)]
+def _answers(value: Any, column: str, listed: bool) -> list[Message]:
+    """Convert the cell of an answer. It may hold messages as JSON only if the prompt is ``listed`` as messages, too."""
+    messages = as_chat(value) if listed or not isinstance(value, str) else None
+    return messages or [{"role": "assistant", "content": as_text(value, repr(column))}]
 
 
-def _message(given: Any, what: str) -> Message:
-    cells = {normalized(key): value for key, value in given.items()} if isinstance(given, dict) else {}
-    role, content = (next((key for key in keys if key in cells), None) for keys in (_ROLE_KEYS, _CONTENT_KEYS))
-    if role is None or (content is None and not cells.get("tool_calls")):
-        raise ValueError(f"{what} must have a 'role' and a 'content', not {str(given)[:60]!r}")
-    name = normalized(str(cells[role]))
-    if name not in _ROLES:
-        raise ValueError(f"{what} has the role {cells[role]!r}; known are system, user, assistant and tool")
-    more = {key: value for key, value in cells.items() if key not in (role, content) and value is not None}
-    return {**more, "role": _ROLES[name], "content": _text(cells.get(content or ""), f"the content of {what}")}
+def _history(value: Any, column: str) -> list[Message]:
+    """Convert earlier turns, which are messages or pairs of a prompt and its answer."""
+    turns = as_list(value, column)
+    if not all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
+        if messages := as_chat(turns):
+            return messages
+        raise ValueError(f"{column!r} must be a list of messages or of pairs [PROMPT, ANSWER], not {str(value)[:60]!r}")
+    return [
+        {"role": role, "content": as_text(text, repr(column))}
+        for turn in turns
+        for role, text in zip(("user", "assistant"), turn, strict=True)
+    ]

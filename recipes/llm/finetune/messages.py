@@ -1,0 +1,172 @@
+"""Turn the value of a cell into a text as it was typed, or into messages in the form that chat templates take."""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import suppress
+from typing import Any
+
+Message = dict[str, Any]
+"""Has ``role`` and ``content``. An answer may have ``reasoning_content``, ``tool_calls``, and ``weight`` 0."""
+
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+_ROLE_KEYS = ("role", "from", "speaker")
+_CONTENT_KEYS = ("content", "value", "text")
+_WEIGHT_KEYS = ("weight", "train", "training", "loss", "loss_mask")
+_ROLES = {
+    **dict.fromkeys(("user", "human", "prompter"), "user"),
+    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai", "function_call"), "assistant"),
+    **dict.fromkeys(("system", "developer"), "system"),
+    **dict.fromkeys(("tool", "function", "observation"), "tool"),
+}
+
+
+class Number(float):
+    """A number of JSON that keeps its spelling: the answer ``1.10`` is not ``1.1``."""
+
+    spelling: str
+
+    def __new__(cls, spelling: str) -> Number:
+        """Parse the number."""
+        number = super().__new__(cls, spelling)
+        number.spelling = spelling
+        return number
+
+
+def normalized(name: str) -> str:
+    """Return a column name without case and surrounding spaces."""
+    return name.strip().lower()
+
+
+def is_empty(value: Any) -> bool:
+    """Check for an empty cell; pandas writes it as NaN."""
+    if isinstance(value, float):
+        return math.isnan(value)
+    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+
+
+def is_chat(value: Any) -> bool:
+    """Check for a list of messages."""
+    first = value[0] if isinstance(value, list) and value else None
+    return isinstance(first, dict) and any(normalized(key) in _ROLE_KEYS for key in first)
+
+
+def as_text(value: Any, what: str) -> str:
+    r"""Return a text with all its spaces, and with ``\n`` between its lines.
+
+    Raises:
+        ValueError: the value is no text; the message begins with ``what``.
+    """
+    if isinstance(value, list):
+        parts = [_object(part) for part in value]
+        if all(isinstance(part, dict) and part.get("type") == "text" for part in parts):
+            value = "".join(str(part.get("text") or "") for part in parts)
+    if is_empty(value):
+        return ""
+    if not isinstance(value, (str, int, float)):
+        raise ValueError(f"{what} must be a text, not {str(value)[:60]!r}")
+    text = json.dumps(value) if isinstance(value, bool) else getattr(value, "spelling", str(value))
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        raise ValueError(f"{what} has half of a character, {text[error.start]!a}") from error
+    return text.replace("\r\n", "\n")
+
+
+def as_list(value: Any, column: str) -> list[Any]:
+    """Return a list; tables hold it, or each of its objects, as JSON.
+
+    Raises:
+        ValueError: the value is no list.
+    """
+    try:
+        parsed = json.loads(value, strict=False) if isinstance(value, str) else value
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
+    if not isinstance(parsed, list):
+        raise ValueError(f"{column!r} must be a list, not {str(value)[:60]!r}")
+    return [_object(entry) for entry in parsed]
+
+
+def as_chat(value: Any) -> list[Message] | None:
+    """Return the messages in a cell, or ``None`` if it holds something else."""
+    if isinstance(value, str) and not value.lstrip().startswith("["):
+        return None
+    try:
+        entries = as_list(value, "")
+    except ValueError:
+        return None
+    has_content = is_chat(entries) and any(normalized(key) in _CONTENT_KEYS for key in entries[0])
+    return as_messages(entries) if has_content or is_chat(value) else None
+
+
+def as_messages(entries: list[Any]) -> list[Message]:
+    """Convert the messages of a chat.
+
+    Raises:
+        ValueError: names the message and the cause.
+    """
+    return [_message(message, f"message {number}") for number, message in enumerate(entries, 1)]
+
+
+def _object(value: Any) -> Any:
+    """Parse a JSON object in a text; return anything else as it is."""
+    if isinstance(value, str) and value.lstrip().startswith("{"):
+        with suppress(json.JSONDecodeError):
+            return json.loads(value, strict=False)
+    return value
+
+
+def _message(given: Any, what: str) -> Message:
+    cells = {normalized(key): value for key, value in given.items()} if isinstance(given, dict) else {}
+    message = {key: value for key, value in cells.items() if not is_empty(value)}
+    role = _pop(message, _ROLE_KEYS)
+    calls = _pop(message, ("tool_calls", "function_call"))
+    if role is None or (calls is None and not cells.keys() & set(_CONTENT_KEYS)):
+        raise ValueError(f"{what} must have a 'role' and a 'content', not {str(given)[:60]!r}")
+    name = normalized(str(role))
+    if name not in _ROLES:
+        raise ValueError(f"{what} has the role {role!r}; known are system, user, assistant and tool")
+    content = _pop(message, _CONTENT_KEYS)
+    if name == "function_call":
+        calls, content = content, None
+    weight = _pop(message, _WEIGHT_KEYS)
+    reasoning = _pop(message, REASONING_KEYS)
+    message |= {"role": _ROLES[name], "content": as_text(content, f"the content of {what}")}
+    if message["role"] == "assistant" and weight is not None and not _counts(weight, what):
+        message["weight"] = 0
+    if reasoning is not None:
+        message["reasoning_content"] = as_text(reasoning, f"the reasoning of {what}")
+    if calls := _calls(calls, what):
+        message["tool_calls"] = calls
+    return message
+
+
+def _pop(cells: dict[str, Any], keys: tuple[str, ...]) -> Any:
+    return next((cells.pop(key) for key in keys if key in cells), None)
+
+
+def _counts(weight: Any, what: str) -> bool:
+    spelled = normalized(str(weight)).removesuffix(".0")
+    if spelled not in ("0", "false", "1", "true"):
+        raise ValueError(f"{what} has the weight {weight!r}; it must be 0 or 1")
+    return spelled in ("1", "true")
+
+
+def _calls(value: Any, what: str) -> list[dict[str, Any]]:
+    """Return tool calls with ``type`` and ``function``, which has the ``name``, and the ``arguments`` as an object."""
+    value = _object(value)
+    entries = [value] if isinstance(value, dict) else as_list(value or [], f"the tool calls of {what}")
+    calls = []
+    for entry in entries:
+        function = _object(entry.get("function") or entry) if isinstance(entry, dict) else None
+        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+            raise ValueError(f"a tool call of {what} must have a 'name', not {str(entry)[:60]!r}")
+        given = function.get("arguments", function.get("parameters"))
+        arguments = {} if is_empty(given) else _object(given)
+        if not isinstance(arguments, dict):
+            raise ValueError(f"the arguments of a tool call of {what} must be a JSON object, not {str(given)[:60]!r}")
+        identity = {"id": entry["id"]} if entry.get("id") else {}
+        calls.append({**identity, "type": "function", "function": {"name": function["name"], "arguments": arguments}})
+    return calls

@@ -1,0 +1,200 @@
+"""Load a pretrained model whole or not at all, and what the data needs of it without its weights."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from functools import partial
+from typing import Any
+
+from lightning_dopt.export import causal_lm
+from lightning_dopt.files import first_line, read_text
+
+from ...sites import InputError
+from ...wording import listed
+from .chats import ChatTokens
+from .template import plain_template
+
+_CONSTANTS = re.compile(r"(masked_bias|(attn|attention)\.bias|causal_mask|inv_freq|position_ids|embed_positions)$")
+"""Buffers that old files have among their weights, and that models now compute."""
+_PROBE = " Größe:\n\t12.5 %, 東京 \N{SLIGHTLY SMILING FACE}"
+"""Tokenizers with equal vocabularies may still split this differently."""
+
+
+@dataclass
+class Tokenization:
+    """What the data needs to know of a model.
+
+    Attributes:
+        name: On the hub, or a folder.
+        tokenizer: With the template of the run.
+        max_context: The largest number of positions, if there is one.
+        vocab_size: The number of embeddings, if it is known.
+        stops: The tokens at which the pretrained model ends a generation.
+        adapter: Whether only adapters are trained. They are loaded into the pretrained model, which keeps its ``stops``.
+    """
+
+    name: str
+    tokenizer: Any
+    max_context: int | None = None
+    vocab_size: int | None = None
+    stops: Sequence[int] = ()
+    adapter: bool = False
+
+    @classmethod
+    def of(cls, name: str, chat_template: str | None = None, adapter: bool = False) -> Tokenization:
+        """Load the configuration and the tokenizer of a model.
+
+        Raises:
+            InputError: it is no causal language model, or cannot be loaded.
+        """
+        import transformers
+
+        _check_folder(name)
+        with _loading(name):
+            config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        _check_causal(name, config)
+        with _loading(name):
+            tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+        if tokenizer.eos_token_id is None or not tokenizer("a", add_special_tokens=False)["input_ids"]:
+            raise InputError(f"--model.name={name}: has no tokenizer with a token for the end of a text")
+        text = config.get_text_config()
+        if chat_template is not None:
+            tokenizer.chat_template = _template_in(chat_template)
+        elif not tokenizer.chat_template and text is not config and (file := _file(name, "chat_template.json")):
+            tokenizer.chat_template = _template_in(file)  # where the processor of a model for pictures keeps it
+        generation = transformers.GenerationConfig.from_model_config(config)
+        with suppress(OSError):  # it has no such file
+            generation = transformers.GenerationConfig.from_pretrained(name)
+        own = generation.eos_token_id
+        stops = [] if own is None else [own] if isinstance(own, int) else list(own)
+        sizes = (getattr(text, key, None) for key in ("max_position_embeddings", "vocab_size"))
+        return cls(name, tokenizer, *sizes, stops=stops, adapter=adapter)  # type: ignore[misc]
+
+    def stops_after_training(self, chats: bool) -> list[int]:
+        """Return the model's own stop tokens, the end of a text and, after training on ``chats``, the ends of an answer."""
+        ends = ChatTokens(self.tokenizer).ends if chats else [self.tokenizer.eos_token]
+        return list(dict.fromkeys([*self.stops, *self.tokenizer.convert_tokens_to_ids(ends)]))
+
+    def facts(self) -> dict[str, str]:
+        """Return digests of the tokenizer and of the template; a model without a template has the plain one."""
+        tokenizer = self.tokenizer
+        tokens = [sorted(tokenizer.get_vocab().items()), tokenizer.eos_token_id, list(tokenizer(_PROBE)["input_ids"])]
+        return {
+            "the tokenizer of --model.name": _digest(tokens),
+            "the template (--model.chat_template)": _digest(tokenizer.chat_template or plain_template(tokenizer)),
+        }
+
+
+def load(name: str, lora: int, dtype: str, attention: str | None, ignored: Sequence[str]) -> Any:
+    """Load a model.
+
+    Args:
+        name: On the hub, or a folder.
+        lora: The rank of adapters; 0 adds none.
+        dtype: Of the pretrained weights.
+        attention: The ``attn_implementation`` of ``transformers``.
+        ignored: Patterns of weights that may be missing or left over.
+
+    Raises:
+        InputError: with the cause in one line.
+    """
+    with _loading(name, f" with --model.attention={attention}" if attention else ""), _bars_on_terminals_only():
+        return causal_lm.load(name, lora, dtype, attention=attention, check=partial(_check_weights, name, ignored))
+
+
+def processor_files(name: str, config: Any) -> list[str]:
+    """Return the files that tell how a model for more than text prepares its other inputs."""
+    if config.get_text_config() is config:
+        return []
+    names = ("processor_config.json", "preprocessor_config.json", "video_preprocessor_config.json")
+    return [file for file in (_file(name, file) for file in names) if file is not None]
+
+
+def _check_folder(name: str) -> None:
+    if not os.path.isdir(name) and (os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1):
+        raise InputError(f"--model.name={name}: no such folder")
+    if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
+        adapter = "; it has a LoRA adapter: merge it into its model" * os.path.exists(f"{name}/adapter_config.json")
+        raise InputError(f"--model.name={name}: the folder has no config.json{adapter}")
+
+
+def _check_causal(name: str, config: Any) -> None:
+    import transformers
+
+    if config.is_encoder_decoder:
+        raise InputError(f"--model.name={name}: is no causal language model: it would lose its encoder")
+    if type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False):
+        raise InputError(f"--model.name={name}: is no causal language model: it would see the tokens that it predicts")
+
+
+def _check_weights(name: str, ignored: Sequence[str], report: Mapping[str, Any]) -> None:
+    """Refuse a model that would start partly from random numbers, or whose export would lack something."""
+    causes = {
+        "missing_keys": "its files lack weights, which would start from random numbers",
+        "unexpected_keys": "the causal language model would lose weights of its files",
+    }
+    for kind, cause in causes.items():
+        keys = sorted(key for key in report[kind] if not _CONSTANTS.search(key))
+        if keys := [key for key in keys if not any(fnmatch(key, pattern) for pattern in ignored)]:
+            modules = sorted({key.partition(".")[0] + ".*" for key in keys}) if len(keys) > 3 else keys
+            patterns = ", ".join(f'"{pattern}"' for pattern in (*ignored, *modules))
+            raise InputError(
+                f"--model.name={name}: {cause}: {listed(keys, 3)}; if that is meant, add --model.ignore_weights '[{patterns}]'"
+            )
+
+
+def _template_in(file: str) -> str:
+    """Read a template in Jinja, or the one in a JSON file of a tokenizer or a processor."""
+    text = read_text(file)
+    with suppress(json.JSONDecodeError, KeyError, TypeError):
+        text = json.loads(text)["chat_template"]
+    if not isinstance(text, str) or "messages" not in text:
+        raise InputError(f"--model.chat_template={file}: is no Jinja template that writes `messages`")
+    return text
+
+
+def _file(name: str, file: str) -> str | None:
+    """Return the path of a file of a model, or ``None`` if it has none."""
+    from transformers.utils import cached_file
+
+    try:
+        return cached_file(name, file)
+    except OSError:
+        return None
+
+
+@contextmanager
+def _loading(name: str, how: str = "") -> Iterator[None]:
+    try:
+        yield
+    except (ModuleNotFoundError, InputError):
+        raise
+    except Exception as error:  # of the hub, safetensors or the model's own code
+        cause = first_line(error)
+        raise InputError(f"--model.name={name}: cannot load a causal language model{how}: {cause}") from error
+
+
+@contextmanager
+def _bars_on_terminals_only() -> Iterator[None]:
+    from transformers.utils import logging
+
+    hides = logging.is_progress_bar_enabled() and not sys.stderr.isatty()
+    if hides:
+        logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if hides:
+            logging.enable_progress_bar()
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]

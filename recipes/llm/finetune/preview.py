@@ -1,0 +1,31 @@
+"""Show the examples of ``llm/finetune`` as the model will see them."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import Any
+
+from torch import Tensor
+
+_MARKS = "⟦", "⟧"
+_SHOWN = 300
+"""Characters that are shown of each end of a long passage."""
+
+LEGEND = f"{_MARKS[0]}...{_MARKS[1]} is trained on"
+
+
+def marked(row: dict[str, Any], tokenizer: Any) -> str:
+    """Return the text of an example, with brackets around the tokens that have a loss."""
+    pieces = []
+    flags = [False, *row["trained"][1:]]  # nothing predicts the first token
+    for trained, group in groupby(zip(row["ids"], flags, strict=True), key=lambda pair: pair[1]):
+        text = tokenizer.decode([token for token, _ in group], clean_up_tokenization_spaces=False)
+        if len(text) > 3 * _SHOWN:
+            text = f"{text[:_SHOWN]} [{len(text) - 2 * _SHOWN:,} more characters] {text[-_SHOWN:]}"
+        pieces.append(text.join(_MARKS) if trained else text)
+    return "".join(pieces)
+
+
+def spread(counts: Tensor) -> str:
+    """Return the smallest, the median and the largest of some counts."""
+    return f"{int(counts.min()):,} to {int(counts.max()):,}, median {int(counts.median()):,}"

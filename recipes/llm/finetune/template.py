@@ -1,0 +1,193 @@
+"""A chat template, and what trial chats show of it: which tokens end an answer, and in which form it takes tool calls."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from itertools import product
+from typing import Any
+
+from .messages import REASONING_KEYS, Message
+from .written import reasoning_in, without_thought
+
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}"
+    "{{ message['role'] | capitalize }}: {{ message['content'] }}"
+    "{% if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}{{ '\\n' }}"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}Assistant:{% endif %}"
+)
+"""The template of models that have none."""
+
+# Unicode reserves these characters for the inner use of programs: no text has them, and no template trims them.
+STAND_IN = "\ufdd0"
+"""Takes the place of an answer, to see what the template writes around it."""
+GUARD = "\ufdd1"
+"""Keeps a template from trimming the spaces behind it; :meth:`Template.write` removes it."""
+_OPEN, _CLOSE = "\ufdd2", "\ufdd3"
+
+_MARKER = re.compile(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
+_USER = {"role": "user", "content": "Hello."}
+_ID = "call00001"  # Mistral's templates insist on nine characters
+
+Span = tuple[int, int]
+
+
+def plain_template(tokenizer: Any) -> str:
+    """Return :data:`PLAIN_TEMPLATE`, with the start token if the tokenizer begins texts with it."""
+    starts = tokenizer.bos_token_id is not None and tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id
+    return "{{ bos_token }}" * starts + PLAIN_TEMPLATE
+
+
+@dataclass(frozen=True)
+class _CallStyle:
+    """How a template wants a message with tool calls."""
+
+    flat: bool = False
+    """Name and arguments are in the call itself, not in its ``function``."""
+    no_content: bool = False
+    """An empty content is ``None``."""
+    as_json: bool = False
+    """Arguments are a text."""
+
+    def of(self, message: Message) -> Message:
+        calls = []
+        for call in message["tool_calls"]:
+            function = dict(call["function"])
+            if self.as_json:
+                function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+            calls.append(call | (function if self.flat else {"function": function}))
+        return {**message, "tool_calls": calls, "content": message["content"] or (None if self.no_content else "")}
+
+
+class Template:
+    """Writes chats as text.
+
+    Args:
+        tokenizer: One of ``transformers``.
+        source: The template in Jinja.
+
+    Attributes:
+        closing: What follows a last answer, up to and with the token that ends it; else only that token.
+        call_closing: The token that ends an answer with tool calls.
+        ends: All tokens that end an answer.
+        repeats: Whether it writes an answer more than once.
+    """
+
+    def __init__(self, tokenizer: Any, source: str) -> None:
+        self.tokenizer, self.source = tokenizer, source
+        self._marked = _MARKER.sub(_visible_marker, source)
+        special = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()} - {tokenizer.unk_token}
+        special = {token for token in special if token.strip()} | {tokenizer.eos_token}
+        self._special = re.compile("|".join(map(re.escape, sorted(special, key=len, reverse=True))))
+        self._style = _CallStyle()
+        self._takes_reasoning = False
+        self.ends: list[str] = []
+        closes = self._try_answer()
+        self._try_calls(closes)
+        self._try_reasoning()
+
+    def write(self, messages: list[Message], tools: list[Any] | None = None, *, prompt: bool = False) -> str:
+        """Return the text of a chat; with ``prompt``, up to where the model begins its answer."""
+        return self._apply(self.source, messages, tools, prompt).replace(GUARD, "")
+
+    def marks(self, messages: list[Message], tools: list[Any] | None, text: str) -> list[Span]:
+        """Return the parts of the ``text`` of a chat that the template marks with ``{% generation %}``."""
+        if self._marked == self.source:
+            return []
+        parts = re.split(f"[{_OPEN}{_CLOSE}]", self._apply(self._marked, messages, tools, False).replace(GUARD, ""))
+        if "".join(parts) != text:  # the template has worked on the marked text
+            return []
+        spans, position = [], 0
+        for k, part in enumerate(parts):
+            if k % 2:
+                spans.append((position, position + len(part)))
+            position += len(part)
+        return spans
+
+    def _apply(self, source: str, messages: list[Message], tools: list[Any] | None, prompt: bool) -> str:
+        shaped = [self._shaped(message) for message in messages]
+        text: str = self.tokenizer.apply_chat_template(
+            shaped, tools=tools, chat_template=source, tokenize=False, add_generation_prompt=prompt
+        )
+        return text
+
+    def _shaped(self, message: Message) -> Message:
+        if self._takes_reasoning and message["role"] == "assistant" and "reasoning_content" not in message:
+            thought, visible = without_thought(message["content"])
+            if thought.lstrip().startswith("<think>"):  # else the template may write an empty reasoning before it
+                message = {**message, "reasoning_content": reasoning_in(thought), "content": visible}
+        if "reasoning_content" in message:  # templates differ in its name
+            message = message | dict.fromkeys(REASONING_KEYS, message["reasoning_content"])
+        return self._style.of(message) if "tool_calls" in message else message
+
+    # ------------------------------------------------------------------ trial chats
+
+    def _trial(self, *messages: Message, prompt: bool = False) -> str:
+        """Write a trial chat. One that fails shows nothing: the user's own chats are refused with their place."""
+        try:
+            return self.write([_USER, *messages], prompt=prompt)
+        except Exception:  # a template is a program, and may raise anything
+            return ""
+
+    def _try_answer(self) -> bool:
+        """Find the token that ends an answer; return whether the template writes it after a last one."""
+        answer = {"role": "assistant", "content": STAND_IN}
+        tail = self._trial(answer).partition(STAND_IN)[2]
+        self.repeats = STAND_IN in tail
+        first = self._special.search(tail)
+        if first is None:
+            self.closing = self._opening(self._trial(answer, _USER).partition(STAND_IN)[2])
+            self.ends.append(self.closing)
+            return False
+        self.closing = tail[: first.end()]
+        self.ends += [first[0], *self._last(tail)]
+        return True
+
+    def _try_calls(self, closes: bool) -> None:
+        """Find a form of tool calls that the template writes, and the token that ends them."""
+        self.call_closing = self.ends[0]
+        arguments = {"trial_key": "trial_value"}
+        call = {"id": _ID, "type": "function", "function": {"name": "trial_tool", "arguments": arguments}}
+        answer = {"role": "assistant", "content": "", "tool_calls": [call]}
+        for options in product((False, True), repeat=3):
+            self._style = _CallStyle(*options)
+            text = self._trial(answer)
+            garbled = str(arguments) in text or '\\"trial_key' in text
+            if "trial_tool" in text and "trial_value" in text and not garbled:
+                break
+        else:
+            self._style = _CallStyle()
+            return
+        if closes:  # after two calls, since some templates close each
+            self.ends += self._last(self._trial({**answer, "tool_calls": [call, call]}) or text)
+            return
+        result = {"role": "tool", "name": "trial_tool", "tool_call_id": _ID, "content": "Done."}
+        self.call_closing = self._opening(self._trial(answer, result).removeprefix(text.rstrip()))
+        self.ends.append(self.call_closing)
+
+    def _try_reasoning(self) -> None:
+        """See whether reasoning has a field. A token that also ends the reasoning must not stop the model."""
+        text = self._trial({"role": "assistant", "reasoning_content": "trial_thought", "content": STAND_IN})
+        self._takes_reasoning = "trial_thought" in text
+        between = text.partition("trial_thought")[2].partition(STAND_IN)[0]
+        self.ends = [end for end in dict.fromkeys(self.ends) if end not in between] or self.ends[:1]
+
+    def _opening(self, following: str) -> str:
+        """Return the token that opens the next turn, which then ends this one; or else the end of a text."""
+        found = self._special.match(following.lstrip())
+        return found[0] if found and found[0] != self.tokenizer.bos_token else str(self.tokenizer.eos_token)
+
+    def _last(self, text: str) -> list[str]:
+        """Return the special token at the end of a text, unless it belongs to a prompt that the template always adds."""
+        last = [token for token in self._special.findall(text)[-1:] if text.rstrip().endswith(token)]
+        return [token for token in last if not self._trial(prompt=True).rstrip().endswith(token)]
+
+
+def _visible_marker(tag: re.Match[str]) -> str:
+    """Let a marker write a character. Tags stay on both sides of it, since they control the spaces around them."""
+    before, closes, after = tag.groups()
+    if closes:
+        return f"{{%{before} endif %}}{_CLOSE}{{% endgeneration {after}%}}"
+    return f"{{%{before} generation %}}{_OPEN}{{% if true {after}%}}"

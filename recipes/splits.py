@@ -1,0 +1,37 @@
+"""The names of splits, as both recipes for fine-tuning recognize them in files and folders."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+_NAMES = {
+    "train": "train|training|trainval",
+    "val": "val|valid|validate|validation|dev|development|eval|evaluation|holdout|heldout",
+    "test": "test|testing",
+}
+_AROUND = "set|data|dataset|split|images|imgs|of|part"
+"""Words that say nothing about the content of a split."""
+
+
+def split_of(name: str, *, alone: bool = False) -> str | None:
+    """Return ``train``, ``val`` or ``test`` for a name such as ``Training``, ``testSet``, ``val2017`` or ``chats_dev``.
+
+    Args:
+        name: Of a file without its extension, or of a folder.
+        alone: Recognize no name with another word, such as ``freight train``.
+    """
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=h[eo]ld)[-_ ](?=out)", "", spaced))
+    words = [word for word in words if not re.fullmatch(_AROUND, word)]
+    if alone and len(words) != 1:
+        return None
+    for split, names in _NAMES.items():
+        if any(re.fullmatch(f"({names})({_AROUND})?", word) for word in words):
+            return split
+    return None
+
+
+def split_of_path(names: Iterable[str], *, alone: bool = False) -> str | None:
+    """Return the split of the outermost name that has one: ``test/training_notes`` is for testing."""
+    return next(filter(None, (split_of(name, alone=alone) for name in names)), None)
