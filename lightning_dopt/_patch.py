@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -35,6 +36,18 @@ def patched(owner: Any, **values: Any) -> Iterator[None]:
         yield
     finally:
         undo()
+
+
+@contextmanager
+def default_environment(**values: str) -> Iterator[None]:
+    """Within the block, environment variables that are not set have these values."""
+    missing = {name: value for name, value in values.items() if name not in os.environ}
+    os.environ.update(missing)
+    try:
+        yield
+    finally:
+        for name in missing:
+            os.environ.pop(name, None)
 
 
 @contextmanager

@@ -9,6 +9,9 @@ import codecs
 import io
 import pathlib
 import pickle
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
 import numpy as np
@@ -23,12 +26,45 @@ T = TypeVar("T")
 
 _LARGE = 1 << 20
 
-# Safe types that torch refuses by default: they only hold data.
 _scalar: Any = np.float64(0).__reduce__()[0]
 _array: Any = np.empty(0).__reduce__()[0]
 _dtypes = {type(np.dtype(code)) for code in np.typecodes["AllInteger"] + np.typecodes["AllFloat"] + "?SU"}
-torch.serialization.add_safe_globals([type(pathlib.Path()), np.ndarray, np.dtype, _scalar, _array, *_dtypes])
-torch.serialization.add_safe_globals([codecs.encode])  # pickle writes bytes with it, which torch 2.4 refuses
+_TYPES = [type(pathlib.Path()), np.ndarray, np.dtype, _scalar, _array, *_dtypes, codecs.encode]
+"""Safe types that torch refuses by default: they only hold data. Pickle writes bytes with the last, which torch 2.4 refuses."""
+_lock = threading.Lock()
+_blocks = 0
+_added = ExitStack()
+
+
+@contextmanager
+def allowed() -> Iterator[None]:
+    """Within the block, ``torch.load(weights_only=True)`` takes all plain data. Blocks may overlap, also in several threads."""
+    global _blocks
+    with _lock:
+        if not _blocks:
+            theirs = torch.serialization.get_safe_globals()
+            _added.enter_context(_safe_globals([kind for kind in _TYPES if kind not in theirs]))
+        _blocks += 1
+    try:
+        yield
+    finally:
+        with _lock:
+            _blocks -= 1
+            if not _blocks:
+                _added.close()
+
+
+@contextmanager
+def _safe_globals(kinds: list[Any]) -> Iterator[None]:
+    if hasattr(torch.serialization, "safe_globals"):
+        with torch.serialization.safe_globals(kinds):
+            yield
+        return
+    torch.serialization.add_safe_globals(kinds)  # torch 2.4
+    yield
+    theirs = [kind for kind in torch.serialization.get_safe_globals() if kind not in kinds]
+    torch.serialization.clear_safe_globals()
+    torch.serialization.add_safe_globals(theirs)
 
 
 def pack(value: Any) -> Tensor:
@@ -58,7 +94,8 @@ def unpack(data: Tensor) -> Any:
         TypeError: the value is not plain data.
     """
     try:
-        return torch.load(io.BytesIO(data.numpy().tobytes()), map_location="cpu", weights_only=True)
+        with allowed():
+            return torch.load(io.BytesIO(data.numpy().tobytes()), map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
         named = [line.strip() for line in str(error).splitlines() if "GLOBAL" in line]
         raise TypeError((named or ["no plain data"])[0]) from error

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from lightning_dopt._patch import default_environment
 from lightning_dopt.elastic.spare import can_run
 
 POLL = 0.1
@@ -179,8 +180,8 @@ class Lighthouse(AbstractContextManager["Lighthouse"]):
     """
 
     def __init__(self, bind: str, min_workers: int, wait: float, dead_after: float, host: str | None = None) -> None:
-        os.environ.setdefault("RUST_LOG", "error")  # read when torchft is imported; its default log is verbose
-        from torchft.coordination import LighthouseServer
+        with default_environment(RUST_LOG="error"):  # read when torchft is imported; its default log is verbose
+            from torchft.coordination import LighthouseServer
 
         self._server: Any = LighthouseServer(
             bind=bind,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -12,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt._patch import default_environment
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.process_group import ProcessGroupWorld
 from lightning_dopt.comm.world import SyncError, World
@@ -77,8 +77,8 @@ class TorchftMembers:
         load: Callable[[Any], None],
         host: str | None = None,
     ) -> None:
-        os.environ.setdefault("RUST_LOG", "error")  # read when torchft is imported; its default log is verbose
-        from torchft import Manager, ProcessGroupGloo
+        with default_environment(RUST_LOG="error"):  # read when torchft is imported; its default log is verbose
+            from torchft import Manager, ProcessGroupGloo
 
         self.lighthouse, self.timeout = lighthouse, timeout
         name = host or socket.gethostname()

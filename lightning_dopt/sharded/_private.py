@@ -169,6 +169,27 @@ def before_numbers(convert: Callable[[Any], Any]) -> None:
         setattr(DTensor, name, converting(getattr(DTensor, name)))
 
 
+def before_assignment(assign: Callable[[Any, Any], bool]) -> None:
+    """Pass ``tensor.data = value`` on every sharded tensor to ``assign``; torch gets those for which it returns ``False``."""
+    from torch.distributed.tensor import DTensor
+
+    usual: Any = Tensor.data
+
+    def write(tensor: Any, value: Any) -> None:
+        if not assign(tensor, value):
+            usual.__set__(tensor, value)
+
+    DTensor.data = property(usual.__get__, write)  # type: ignore[assignment]
+
+
+def set_shard(parameter: Any, shard: Tensor, group: Any | None) -> None:
+    """Give a sharded parameter other memory, and tell its group of ``fully_shard``, if it has one."""
+    parameter._local_tensor = shard
+    for p in group.fsdp_params if group is not None else ():
+        if p.sharded_param is parameter:
+            p.reset_sharded_param()
+
+
 def mixes_tensors(error: BaseException) -> bool:
     """Whether torch has refused an operation on a sharded and a whole tensor."""
     return type(error) is RuntimeError and "got mixed torch.Tensor and DTensor" in str(error)

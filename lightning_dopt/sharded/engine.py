@@ -131,6 +131,7 @@ class ShardEngine(Engine):
         """See :meth:`Engine.on_gradients`."""
         names = self.groups[group]
         for name in names:
+            _private.share_gradient_hooks(self.whole[name], self.parameters[name])  # those registered since the start
             gradient = self.whole[name].grad
             self.parameters[name].grad = None if gradient is None else gradient.to_local()
         yield from super().on_gradients(scale, group)

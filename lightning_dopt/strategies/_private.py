@@ -64,6 +64,13 @@ def replace_requeue(
     return lambda: usual(signal.SIGUSR1, None), patch(connector, _slurm_sigusr_handler_fn=on_warning)
 
 
+def forget_handler(trainer: Any, number: int, handler: Any, original: Any) -> None:
+    """Let Lightning restore ``original`` for a signal, where it has taken ``handler`` for the one from before the run."""
+    noted = getattr(trainer._signal_connector, "_original_handlers", {})
+    if noted.get(number) == handler:
+        noted[number] = original
+
+
 def before_train_end(trainer: Any, call: Callable[[], None]) -> Callable[[], None]:
     """Let ``call`` run before the hooks ``on_train_end``, of which Lightning calls the strategy's last.
 
@@ -154,6 +161,7 @@ def release_loaded_weights(trainer: Any) -> None:
         connector._loaded_checkpoint = {**connector._loaded_checkpoint, "state_dict": {}}
 
 
+@functools.cache
 def let_choose_checkpoints(kind: type) -> None:
     """Let strategies of a class take part in the choice of the checkpoint that a Trainer loads; others are not affected.
 

@@ -34,7 +34,7 @@ from lightning_dopt.strategies.processes.devices import OnDevice
 from lightning_dopt.strategies.processes.hangs import Hangs
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.processes.watch import Watch
-from lightning_dopt.strategies.resume.rank_files import RankFiles
+from lightning_dopt.strategies.resume.rank_files import HasStore, RankFiles
 from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
 
 T = TypeVar("T")
@@ -71,6 +71,12 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         self.ledger = Ledger()
         """The bytes that this rank has sent in the present or the last fit."""
         super().__init__(timeout=self.timeout, process_group_backend=process_group_backend, **options)  # type: ignore[call-arg]
+        _private.let_choose_checkpoints(HasStore)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Arrive in a process that a launcher has spawned."""
+        super().__setstate__(state)
+        _private.let_choose_checkpoints(HasStore)
 
     @property
     @abstractmethod
@@ -286,6 +292,11 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         """Average the weights that optimizers keep, before the mean of all replicas is left in the module. Collective."""
         if self.driver is not None and self.world_size > 1:
             self._own_states = self.driver.engine.run(self.driver.copies.unite(self.driver.engine))
+
+    def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
+        """Read a checkpoint; with ``weights_only`` it may also hold paths and NumPy's values."""
+        with plain.allowed():
+            return super().load_checkpoint(checkpoint_path, **kwargs)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return the state of an optimizer for a checkpoint: this replica's own, also after training."""

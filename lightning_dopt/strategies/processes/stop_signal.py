@@ -90,6 +90,7 @@ class StopSignal:
         self._undo_requeue()
         if self._timer is not None:
             self._timer.cancel()
+        _private.forget_handler(self.trainer, signal.SIGINT, self._on_interrupt, signal.default_int_handler)
         if signal.getsignal(signal.SIGINT) == self._on_interrupt:
             signal.signal(signal.SIGINT, signal.default_int_handler)
             if self._interrupted and not (self.agreed or self.trainer.interrupted):

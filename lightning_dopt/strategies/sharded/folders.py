@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import pickle
 import warnings
+from contextlib import suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from lightning_dopt.comm import plain
 from lightning_dopt.strategies.resume import shard_folders, whole_files
 from lightning_dopt.strategies.sharded import _lightning
 
@@ -59,11 +62,25 @@ def weight_names(folder: str) -> set[str]:
 
 
 def let_modules_load_folders() -> None:
-    """Let ``LightningModule.load_from_checkpoint`` take a sharded checkpoint; Lightning's own reader takes files only."""
-    saving = _lightning.saving()
-    usual = saving.pl_load
+    """Let ``LightningModule.load_from_checkpoint`` take a sharded checkpoint; Lightning's own reader takes files only.
 
-    @wraps(usual)
+    Checkpoints of this package may also hold paths and NumPy's values, as in messages; others are read as Lightning does.
+    """
+    saving = _lightning.saving()
+    read = saving.pl_load
+
+    def usual(path: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return read(path, *args, **kwargs)
+        except pickle.UnpicklingError:
+            if isinstance(path, str | os.PathLike):
+                with suppress(pickle.UnpicklingError), plain.allowed():
+                    checkpoint = read(path, *args, **kwargs)
+                    if any(str(key).startswith("lightning_dopt") for key in checkpoint):
+                        return checkpoint
+            raise
+
+    @wraps(read)
     def load(path: Any, *args: Any, **kwargs: Any) -> Any:
         if not (isinstance(path, str | os.PathLike) and os.path.isdir(folder := os.path.expanduser(path))):
             return usual(path, *args, **kwargs)

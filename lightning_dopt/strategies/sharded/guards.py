@@ -17,8 +17,10 @@ from lightning_dopt.strategies.base import whole
 from lightning_dopt.strategies.base.whole import WAY
 from lightning_dopt.strategies.sharded.start import places_of
 
-_MESHES: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The meshes of guarded modules; other sharded tensors behave as torch has it."""
+_MESHES: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""The meshes of guarded modules by identity; other sharded tensors behave as torch has it, also on equal meshes."""
+_RUNNING: list[Any] = []
+"""Those of a running Trainer. Then equal ones count, because DTensor's caches give results any mesh that is equal."""
 _NEED_WHOLE = {"ModelPruning", "StochasticWeightAveraging", "WeightAveraging"}
 NOT_WHOLE = (
     f"ShardedStrategy: this rank has only shards of the weights here; put code that needs whole ones into {WAY}; if a step uses "
@@ -37,9 +39,20 @@ def guard(module: nn.Module) -> None:
     """
     _complete_numbers()
     for owner, _, get in places_of(module):
-        _MESHES.add(get().device_mesh)
+        _MESHES[id(get().device_mesh)] = get().device_mesh
         if _mark_shards not in owner._state_dict_hooks.values():
             owner._register_state_dict_hook(_mark_shards)  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def running(module: nn.Module) -> Iterator[None]:
+    """Within the block, a Trainer runs a guarded module. Afterwards DTensor's caches hold none of its meshes."""
+    _RUNNING.extend({get().device_mesh for _, _, get in places_of(module)})
+    try:
+        yield
+    finally:
+        _RUNNING.clear()
+        _private.forget_meshes()
 
 
 def explain(error: BaseException) -> None:
@@ -115,10 +128,14 @@ def _complete_numbers() -> None:
 
 def _completed(tensor: Any) -> Any:
     mesh = tensor.device_mesh
-    if mesh not in _MESHES or tensor.numel() != 1 or all(place.is_replicate() for place in tensor.placements):
+    ours = id(mesh) in _MESHES or mesh in _RUNNING
+    if not ours or tensor.numel() != 1 or all(place.is_replicate() for place in tensor.placements):
         return tensor
     wait_or_refuse("a number from shards", mesh.get_group(mesh.ndim - 1))
-    return tensor.detach().full_tensor()
+    whole_number = tensor.detach().full_tensor()
+    if not _RUNNING:
+        _private.forget_meshes()
+    return whole_number
 
 
 def _mark_shards(module: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:

@@ -19,6 +19,7 @@ from lightning_dopt.comm import ProcessGroupWorld, SyncError, outside
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.engine import drift
 from lightning_dopt.experts.split import ExpertSplit, refuse_other_sharding, shard_experts
 from lightning_dopt.lightning import (
     Accelerator,
@@ -34,6 +35,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.sharded import Counter, ShardCodecs
 from lightning_dopt.sharded._private import forget_meshes, groups_of, process_groups_of, shard_modules
 from lightning_dopt.sharded.agreement import UnitAgreement
+from lightning_dopt.sharded.assignment import allow_assignment
 from lightning_dopt.sharded.degrees import Degrees
 from lightning_dopt.split.tensor import TensorSplit
 from lightning_dopt.strategies import _private
@@ -247,9 +249,11 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             super().setup(trainer)
         refuse_mixed_dtypes(module)
         guards.guard(module)
+        allow_assignment(module)
         self._hooks.restore(module)
         self._patches = _lightning.after_evaluation(trainer, self._calls.free)
         self._patches.enter_context(_lightning.after_last_batch(trainer, self._finish_batches))
+        self._patches.enter_context(guards.running(module))
         self._patches.callback(around_loops(trainer, guards.explained))
         if fitting:
             self._new_ledger()
@@ -371,6 +375,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             if self.driver.is_clock(optimizer):
                 self.driver.after_step()
         self.steps += 1
+        if self._tensor is not None and self.steps % drift.EVERY == 0:
+            self._tensor.unite()
         self._counter.step = self.steps
         if self._trains or self.lightning_module.automatic_optimization:  # not in a hook at the end of an epoch
             log_ledger(self.lightning_module, self.ledger, self.steps)
@@ -378,6 +384,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     def finish_training(self) -> None:
         """Leave the mean of all nodes in the module, with the buffers of rank 0."""
+        if self._tensor is not None:
+            self._tensor.unite()
         self._checkpoints.end()
         self._share_buffers()
         if self._nodes is not None and self.driver is not None:

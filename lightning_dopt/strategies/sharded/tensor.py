@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.optim import Optimizer
 
 from lightning_dopt._checks import check_int
@@ -16,10 +17,11 @@ from lightning_dopt._random import key
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.compress.base import Compressor
-from lightning_dopt.lightning import LightningModule, rank_zero_info
+from lightning_dopt.engine import drift, equal
+from lightning_dopt.lightning import LightningModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.split.chunks import Chunks
 from lightning_dopt.split.layers import OWNER, Layers, check_layers
-from lightning_dopt.split.parameters import average_gradients, clip_gradients, is_replicated
+from lightning_dopt.split.parameters import average_gradients, clip_gradients, is_replicated, local
 from lightning_dopt.split.sums import LABEL, Sums
 from lightning_dopt.split.tensor import TensorSplit
 from lightning_dopt.split.turns import import_greenlet
@@ -52,6 +54,7 @@ class TensorGroups:
         """Ranks in a group."""
         self._replicas: ProcessGroupWorld | None = None
         self._is_averaged = True
+        self._warned = False
 
     def __repr__(self) -> str:
         return f"size={self.size}, layers={self.layers!r}, tiles={self.tiles}"
@@ -172,6 +175,23 @@ class TensorGroups:
             self._replicas.step = s.steps + 1
             average_gradients(s.lightning_module.parameters(), self._replicas, "replicas", s.find_unused_parameters)
         self._is_averaged = True
+
+    def unite(self) -> None:
+        """Compare the weights that are not split, and give a group those of its first rank where they differ. Collective.
+
+        Each rank computes their gradients by itself, and on a GPU sums such as those of embeddings have no fixed order.
+        """
+        s = self.strategy
+        group = s.device_mesh["tensor_parallel"].get_group()
+        with torch.no_grad(), s._answers("comparison of whole weights"):
+            whole = [local(p) for p in s.lightning_module.parameters() if p.requires_grad and is_replicated(p)]
+            differed = equal.share(whole, dist.get_global_rank(group, 0), group)
+        if differed and not self._warned:
+            self._warned = True
+            rank_zero_warn(
+                f"{OWNER}: step {s.steps}: weights that are not split differ within a group, by rounding or because ranks have "
+                f"written different ones; all take those of its first rank, every {drift.EVERY} steps"
+            )
 
     def _clip(self, optimizer: Optimizer, clip_val: float) -> None:
         parameters: Iterator[torch.Tensor] = self.strategy.precision_plugin.main_params(optimizer)
