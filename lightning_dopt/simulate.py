@@ -96,6 +96,8 @@ class Simulation:
             )
             for replica, world, opt in zip(self.replicas, self.worlds, self.optimizers, strict=True)
         ]
+        for engine in self.engines:
+            engine.shares_start = False  # ``init`` decides
 
     def run(self, steps: int) -> Simulation:
         """Train for ``steps`` optimizer steps; with ``pace``, these are the steps of the fastest rank."""

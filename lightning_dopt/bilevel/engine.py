@@ -92,6 +92,8 @@ class BilevelEngine(Engine):
             "upper": Engine(plan.upper, upper, world, None, lr, None, None, False, offload, flat.part(upper), "upper"),
         }
         """The engines of the three variables."""
+        for engine in (self, *self.levels.values()):
+            engine.shares_start = False  # every level averages its variables
         if any(engine.passes == 2 for engine in self.levels.values()):
             raise ValueError(
                 "BilevelEngine: a level's correction needs a second pass, which bilevel steps do not support"

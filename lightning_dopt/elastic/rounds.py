@@ -34,6 +34,8 @@ class ElasticEngine(Engine):
     The arguments are those of :class:`Engine`. The plan must pass :func:`~lightning_dopt.elastic.plans.check_elastic`.
     """
 
+    shares_start = False  # members get their start from the quorum
+
     def after_step(self) -> Comm[None]:
         """Count the step."""
         self.step += 1

@@ -32,6 +32,7 @@ from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.rounds import Rounds
+from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.plan import Plan
@@ -89,6 +90,8 @@ class Engine(EngineState):
     checks_class: type[ParameterChecks] = ParameterChecks
     due_class: type[Due] = Due
     half_class: type[GradientHalf] = GradientHalf
+    shares_start = True
+    """Whether the first :meth:`before_step` gives all ranks the weights of rank 0, where the plan would keep them apart."""
 
     def __init__(
         self,
@@ -161,7 +164,7 @@ class Engine(EngineState):
         self._buffer_host, self.buffer_runner = build.averaged_buffers() if sync_buffers else (None, None)
         self._buffers_first = plan.overlaps and world.leave_out is None
         """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
-        self._masks = MaskedGradients(plan, self.parameters, world.size)
+        self.masks = MaskedGradients(plan, self.parameters, world.size)
         self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()
 
@@ -249,7 +252,7 @@ class Engine(EngineState):
     @property
     def rests(self) -> bool:
         """Whether :meth:`count` can take the place of :meth:`before_step` and :meth:`after_step` in the coming step."""
-        return self._may_rest and not self._syncs(self.step + 1)
+        return self._may_rest and (self.step > 0 or not self.shares_start) and not self._syncs(self.step + 1)
 
     @cached_property
     def _may_rest(self) -> bool:
@@ -260,8 +263,8 @@ class Engine(EngineState):
     def count(self) -> None:
         """Count a step, after the optimizer's update."""
         _later.advance()
-        if self._masks.steps_left:
-            self._masks.stepped()
+        if self.masks.watches:
+            self.masks.stepped()
         if self.zero_rates.names:
             self.zero_rates.stepped()
         self.schedule.begin_rounds(self.step)
@@ -326,6 +329,8 @@ class Engine(EngineState):
         if self._begun:
             return
         self._begun = True
+        if self.shares_start and not self.step:
+            yield from self._share_start()
         self.schedule.begin_rounds(self.step)
         step = self.world.step = self.step + 1
         for runner in self.runners:
@@ -340,6 +345,13 @@ class Engine(EngineState):
             self.flat.reclaim()
         for correction in self.corrections:
             correction.on_begin(due)
+
+    def _share_start(self) -> Comm[None]:
+        self.flat.reclaim()
+        lanes = [lane for runner in self.runners if not runner.packed for lane in runner.lanes]
+        anchors = {f.name: f.of(lane.anchor) for lane in lanes if lane.anchor is not None for f in lane.lane.fields}
+        if (yield from share_start(self.plan, self.parameters, anchors, self.world)):
+            self._replace_plan(self.plan)  # anchors and corrections have copied the earlier weights
 
     @property
     def passes(self) -> int:
@@ -369,7 +381,7 @@ class Engine(EngineState):
     def close(self) -> None:
         """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
         self.half.close()
-        self._masks.close()
+        self.masks.close()
         self.inner.close()
 
     @on_lanes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
 from typing import Any
@@ -10,18 +11,21 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import _later
+from lightning_dopt._part import Part
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.spreading import may_spread, spreader
 from lightning_dopt.plan import Plan, Sync
 
 STEPS = 2
 """Steps that are watched; the second sees hooks that were registered after the engine was made."""
+EVERY, RARELY = 8, 64
+"""Later, one step in so many is watched: for hooks on parameters, and by default for masks after backward, which costs more."""
 _NOTICEABLE = 1e-3
 """Elements below this share of the largest may become zero by rounding."""
 
 
 class MaskedGradients:
-    """Watches the first steps for user code that sets elements of a gradient to zero.
+    """Watches some steps for user code that sets elements of a gradient to zero. It refuses that at first, and warns later.
 
     Zeros alone prove nothing: most rows of an embedding have them in most steps. A mask shows in an element that backward gave
     a value and that is zero afterwards: after a hook on the parameter or, if ranks exchange weights, after the optimizer's step.
@@ -37,7 +41,11 @@ class MaskedGradients:
         self.plan, self.parameters, self.size = plan, parameters, size
         lossy = [sync for sync in plan if sync.what.slot in ("parameters", "gradients") and may_spread(sync)]
         self._syncs: dict[str, Sync] = {name: sync for sync in lossy for name in selected(sync, parameters)}
-        self.steps_left = STEPS if self._syncs else 0
+        self.watches = bool(self._syncs)
+        self.after_backward_every: int | None = RARELY
+        """A multiple of :data:`EVERY`; ``None`` if no code of the user runs between backward and the optimizer's update."""
+        self._step, self._warned = 1, False
+        self._spreaders: dict[int, Part | None] = {}
         self._until_step = not plan.corrections and all(sync.what.slot != "gradients" for sync in plan)
         """Whether only the user changes gradients between backward and the end of the step."""
         self._after_backward: dict[str, Tensor] = {}
@@ -51,18 +59,20 @@ class MaskedGradients:
         return sum(p.numel() for p in watched) + max((p.nbytes for p in watched), default=0)
 
     def stepped(self) -> None:
-        """After the optimizer's update, while :attr:`steps_left` is not zero.
+        """After the optimizer's update, while it :attr:`watches`.
 
         Raises:
             ValueError: a gradient was masked, and the plan does not keep zeros.
         """
+        self._step += 1
+        if not self._undo and self._step > STEPS and self._step % EVERY:
+            return
         for name, before in self._after_backward.items():
             gradient = self.parameters[name].grad
             if gradient is not None and gradient.layout == torch.strided:
                 self._compare(name, before & gradient.any(), gradient)  # a gradient of zeros may be zero_grad's
         self.close()
-        self.steps_left -= 1
-        if self.steps_left:
+        if self._step <= STEPS or self._step % EVERY == 0:
             self._watch()
 
     def close(self) -> None:
@@ -72,6 +82,9 @@ class MaskedGradients:
         self._undo, self._after_backward = [], {}
 
     def _watch(self) -> None:
+        late, every = self._step > STEPS, self.after_backward_every
+        self._found = partial(self._warn, self._step) if late else self._refuse
+        notes = self._until_step and (not late or (every is not None and self._step % every == 0))
         for name in self._syncs:
             parameter = self.parameters[name]
             if parameter.is_meta or not (parameter.requires_grad and parameter.is_leaf):
@@ -81,20 +94,31 @@ class MaskedGradients:
                     if not str(getattr(hook, "__module__", "")).startswith("lightning_dopt.engine."):
                         hooks[key] = _Watched(hook, accumulated, partial(self._compare, name))
                         self._undo.append(partial(_unwrap, hooks, key))
-            if self._until_step:
+            if notes:
                 handle = parameter.register_post_accumulate_grad_hook(_Noting(self._after_backward, name))  # type: ignore[no-untyped-call]
                 self._undo.append(handle.remove)
 
     def _compare(self, name: str, before: Tensor, after: Tensor) -> None:
-        _later.read((before & (after == 0)).any(), partial(self._refuse, name))
+        _later.read((before & (after == 0)).any(), partial(self._found, name))
 
     def _refuse(self, name: str, masked: list[float]) -> None:
+        if masked[0] and (problem := self._problem(name)) is not None:
+            raise ValueError(problem)
+
+    def _warn(self, step: int, name: str, masked: list[float]) -> None:
+        if masked[0] and not self._warned and (problem := self._problem(name)) is not None:
+            self._warned = True
+            warnings.warn(f"step {step}: {problem}", stacklevel=1)
+
+    def _problem(self, name: str) -> str | None:
         sync = self._syncs[name]
-        component = spreader(self.plan, sync, self.size) if masked[0] else None
+        if id(sync) not in self._spreaders:
+            self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
+        component = self._spreaders[id(sync)]
         if component is None:
-            return
+            return None
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""
-        raise ValueError(
+        return (
             f"the gradient of {name!r} is masked, but {component!r} would move the masked elements: {late}make the trained "
             "part a parameter of its own, or use a plan that keeps zeros, such as DiLoCoStrategy or CompressedDDPStrategy"
         )

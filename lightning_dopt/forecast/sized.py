@@ -218,6 +218,7 @@ class SizedEngine(Engine):
     checks_class = _SizedChecks
     due_class = _SizedDue
     half_class = _SizedHalf
+    shares_start = False
 
     def __init__(
         self,
@@ -302,7 +303,7 @@ class SizedEngine(Engine):
         for lane in self.lanes:
             for purpose, nbytes in lane.memory().items():
                 used[purpose] = used.get(purpose, 0) + nbytes
-        used["in flight"] = max(in_flight(self.all_runners), self._moved_states(), self._masks.nbytes)
+        used["in flight"] = max(in_flight(self.all_runners), self._moved_states(), self.masks.nbytes)
         early = [g.runner for g in self.gradients[0]] if self.half.on_nonfinite == "skip" and not self._bound else []
         used["kept for undo"] = sum(
             sum(_size(state) for state in lane.channel.state.kinds().values())

@@ -81,7 +81,7 @@ def import_greenlet() -> Any:
     try:
         import greenlet
     except ImportError:
-        raise ImportError("chunks that take turns need greenlet: pip install 'lightning_dopt[split]'") from None
+        raise ImportError("chunks that take turns need greenlet: pip install greenlet") from None
     return greenlet
 
 

@@ -20,8 +20,9 @@ from lightning_dopt.bilevel.plan import BilevelPlan, Sweep
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
-from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, TrainerFn
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.checks import warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.two_passes import muted
@@ -117,6 +118,7 @@ class BilevelStrategy(ReplicaStrategy):
                     f"{name}: ReduceLROnPlateau follows a metric, which steps do not have; use another scheduler"
                 )
             _check_optimizers(name, [_private.unwrap_optimizer(o) for o in self.optimizers], levels)
+            warn_of_skipped_hooks(name, trainer)
 
     def _make_engine(self, index: OptimizerIndex) -> Engine:
         module, world = self.lightning_module, self.world
@@ -157,11 +159,35 @@ class BilevelStrategy(ReplicaStrategy):
             engine.levels["upper"].parameters,
             list(module.buffers()),
         )
-        engine.run(engine.descend(losses, _private.unwrap_optimizer(self.optimizers[_LOWER]).step))
+        lower = _private.unwrap_optimizer(self.optimizers[_LOWER])
+
+        def step_lower() -> None:
+            self._warn_of_differences(engine, lower)
+            lower.step()
+
+        engine.run(engine.descend(losses, step_lower))
+        self._warn_of_differences(engine, self.optimizers[_UPPER])
         module.optimizers()[_UPPER].step()  # type: ignore[index]
         for config in self.lr_scheduler_configs:
             config.scheduler.step()  # type: ignore[call-arg]  # none of them follows a metric
         return losses.values["lower"], losses.values["upper"]
+
+    def _warn_of_differences(self, engine: BilevelEngine, optimizer: Any) -> None:
+        """In the second step, when layers that begin at zero have derivatives, warn of what an optimizer does unlike with DDP."""
+        if engine.step != 1:
+            return
+        assert self.driver is not None
+        owner, names = type(self).__name__, {id(p): name for name, p in engine.parameters.items()}
+        decayed = [p for group in optimizer.param_groups if group.get("weight_decay") for p in group["params"]]
+        if unused := [names[id(p)] for p in decayed if p.grad is not None and not p.grad.any()]:
+            rank_zero_warn(
+                f"{owner}: {unused[0]!r} has no derivative, but weight decay moves it; freeze unused parameters"
+            )
+        if self.driver.copies.has_any(optimizer):
+            rank_zero_warn(
+                f"{owner}: the copy of the weights in {type(optimizer).__name__} does not follow the averages between ranks; "
+                "use an optimizer without one"
+            )
 
     def _lower_loss(self, losses: Losses, batch: Any) -> Tensor:
         module = self.lightning_module

@@ -32,8 +32,9 @@ REPEATS = 2
 
 def measure(plan: dopt.Plan) -> tuple[int, int, int]:
     """Six steps: the bytes and the messages of the ledger, and the bytes that the interface sent."""
-    torch.manual_seed(dist.get_rank())
+    torch.manual_seed(0)
     parameters = {"w": torch.randn(1000, 400, requires_grad=True), "b": torch.randn(1000, requires_grad=True)}
+    torch.manual_seed(dist.get_rank())
     engine = dopt.Engine(plan, parameters, dopt.ProcessGroupWorld())
     engine.world.run(engine.consensus())  # connections are made here
     engine.world.ledger.entries.clear()

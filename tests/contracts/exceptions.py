@@ -1,4 +1,4 @@
-"""The cells of the contract that are not "as with DDP": refusals, and differences that are the method itself."""
+"""The cells of the contract that are not "as with DDP": refusals, and warnings of differences that are the method itself."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SHARDED = {
 REFUSED = {
     "sharded": _SHARDED,
     "expert_parallel": {"the loss uses weights outside": "penalty"},
-    "tensor": {**_SHARDED, "the loss uses weights outside": "penalty"},
+    "tensor": {**_SHARDED, "the loss uses weights outside": "penalty", "has only shards": "late_mask"},
     "flexdemo": {
         **_SHARDED,
         "would clip the steps": "clipping",
@@ -60,42 +60,51 @@ REFUSED = {
 }
 """By family or name of the strategy, words of the error and the rows that get it."""
 
-_NO_BACKWARD = "there is no backward pass, so its hooks are not called; a warning says so"
-_OWN_DERIVATIVES = "the strategy computes the derivatives, so the hooks of the backward pass are not called"
-_AUTOMATIC = "stochastic_weight_averaging accumulation_scheduler accumulated clipping"
-_UNTOUCHED = "masked_rows tied_and_unused sparse_gradients"
-_NO_COMMON_STEP = (
-    "ranks have no common step, so each writes at another moment and their averages mix old and new weights"
-)
-
-DIFFERENT = {
-    ("gradients_in_hooks", "pipeline"): "a rank has the gradients of its own stages only; a warning says so",
-    **dict.fromkeys((("double", "sharded"), ("double", "flexdemo")), "Lightning refuses it with FSDP2"),
-    ("double", "tensor"): "Lightning's `ModelParallelStrategy` refuses it",
-    ("gradients_in_hooks", "zeroth order"): _NO_BACKWARD,
-    ("order_of_hooks", "zeroth order"): _NO_BACKWARD,
-    ("gradients_in_hooks", "bilevel"): _OWN_DERIVATIVES,
-    ("order_of_hooks", "bilevel"): _OWN_DERIVATIVES,
-    ("tied_and_unused", "bilevel"): "a missing derivative counts as zero, so weight decay changes unused parameters",
-    **dict.fromkeys(((row, "bilevel") for row in _AUTOMATIC.split()), "Lightning refuses it with manual optimization"),
-    ("weights_between_batches", "asynchronous"): _NO_COMMON_STEP,
-    **dict.fromkeys(((row, "dadao") for row in _UNTOUCHED.split()), "the method needs weight decay on all weights"),
-    ("weights_between_batches", "compressed steps"): "written weights are compressed with the step that follows",
-    ("tied_and_unused", "compressed steps"): "the error of the codec reaches unused parameters; freeze them",
-    (
-        "weights_between_batches",
-        "overlapped",
-    ): "ranks agree on a write one sync later, and merge the rounds until then with it",
-    (
-        "master_weights",
-        "bilevel",
-    ): "under `sparkle` the optimizer's copy does not follow all corrections; do not use it",
-    ("weights_between_batches", "dadao"): _NO_COMMON_STEP,
+_DOUBLE = {"does not support": "double"}
+REFUSED_BY_LIGHTNING = {
+    **dict.fromkeys(("sharded", "tensor", "flexdemo"), _DOUBLE),
+    "bilevel": {
+        "manual optimization": "accumulation_scheduler accumulated clipping",
+        "works with 1": "stochastic_weight_averaging",
+    },
+    "dadao": {"sparse": "sparse_gradients"},  # with weight decay
 }
-"""Rows that have no meaning for a family, with the reason."""
+"""The same for errors that Lightning or torch raise."""
+
+_NO_BACKWARD = {"has no backward pass": "gradients_in_hooks order_of_hooks"}
+_LATE_MASK = {"would move the masked elements": "late_mask"}
+_NO_COMMON_STEP = {"ranks write at different moments": "weights_between_batches"}
+WARNED = {
+    "pipeline": {"those of stages on other ranks are None here": "gradients_in_hooks"},
+    "zeroth order": {**_NO_BACKWARD, "moves the row padding_idx": "padding_row"},
+    "bilevel": {
+        **_NO_BACKWARD,
+        "has no derivative, but weight decay moves it": "tied_and_unused",
+        "does not follow the averages between ranks": "master_weights",
+    },
+    **dict.fromkeys(("async_gossip", "a2cid2"), _NO_COMMON_STEP),
+    "dadao": {**_NO_COMMON_STEP, "has no gradient, but the method moves all weights": "tied_and_unused"},
+    "compressed steps": {**_LATE_MASK, "has no gradient on this rank, but the error of": "tied_and_unused"},
+    **dict.fromkeys(("demo", "dion"), _LATE_MASK),
+    "flexdemo": {**_LATE_MASK, "the plan moves its row padding_idx": "padding_row"},
+}
+"""The same for rows that end otherwise than with DDP: words of the warning that says so when it happens."""
+
+
+def _words(table, row, subject):
+    entries = table.get(subject.family, {}) | table.get(subject.name, {})
+    return next((words for words, rows in entries.items() if row in rows.split()), None)
 
 
 def refusal(row, subject):
     """Words of the error with which a strategy refuses a row; ``None`` if it works."""
-    refused = REFUSED.get(subject.family, {}) | REFUSED.get(subject.name, {})
-    return next((words for words, rows in refused.items() if row in rows.split()), None)
+    return _words(REFUSED, row, subject) or _words(REFUSED_BY_LIGHTNING, row, subject)
+
+
+def is_refused_by_lightning(row, subject):
+    return _words(REFUSED_BY_LIGHTNING, row, subject) is not None
+
+
+def warning(row, subject):
+    """Words of the warning that a row gets; ``None`` if there is no difference to warn of."""
+    return _words(WARNED, row, subject)

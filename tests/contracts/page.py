@@ -1,11 +1,13 @@
 """Writes the page "Works as with DDP" of the documentation from the table."""
 
+# ruff: noqa: E501  rows of tables cannot be broken
+
 from __future__ import annotations
 
 from pathlib import Path
 
 from tests.contracts import promises, rows  # noqa: F401  (they fill the table)
-from tests.contracts.exceptions import DIFFERENT, refusal
+from tests.contracts.exceptions import refusal, warning
 from tests.contracts.subjects import SUBJECTS
 from tests.contracts.table import ROWS
 
@@ -14,7 +16,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "works_as_with_ddp.md"
 HEAD = """# Compatibility with DDP
 
 Every registered strategy is tested with each entry below, next to `DDPStrategy` in the same processes (`tests/contracts`). The
-strategy either does what DDP does or refuses in one line. The number of steps, the hooks called and the names logged are the same,
+strategy does what DDP does, refuses in one line, or warns when the difference arises.
+The number of steps, the hooks called and the names logged are the same,
 and all ranks end with one model, buffers included. An exact mean of gradients, `"pipeline"`, `"sharded"` and `"tensor_parallel"`
 end with DDP's model.
 
@@ -34,13 +37,47 @@ EXCEPTIONS = """
 | strategies | refused |
 |---|---|
 {refused}
-## Differences
+## Uses with a warning
 
-| strategies | use | difference |
+| strategies | use | the warning says |
 |---|---|---|
 {different}"""
 
 TAIL = """
+## Written weights
+
+Your code may write trained weights between two optimizer steps, as for a rollback or to restart dead codes. All ranks must do so.
+
+| strategies | after a write |
+|---|---|
+| plans with an outer optimizer, compressed changes or a delay, also between nodes, pipelines, sites and elastic workers | results in flight are dropped, the next round is an uncompressed average, and outer momentum and error feedback start again |
+| `async_local` | the weights replace the hub's at the end of the phase; writes in two phases in a row get a warning |
+| `async_gossip`, `a2cid2`, `dadao` | a warning, unless the write is in `on_validation_end` |
+| corrections that remember weights, such as `scaffold`; outer steps or delays between neighbors | a warning |
+| all others | nothing is needed |
+
+Version counters show in-place operations, and addresses `p.data = x`. Neither shows `p.data[k] = x`, so each step also compares one
+row and one column of every tensor, which meet every written column and row, and all of tensors up to 1,024 elements.
+These changes count as training, so that an outer step multiplies them:
+
+* constraints that follow each step, such as a clamp, up to ten times the size of a step;
+* through `.data`, or within 16 steps of another in-place operation: less than a row or a column, or less than twice a step;
+* writes in `on_before_optimizer_step`; and in the forward pass, with stages, shards, corrections or an optimizer of another package.
+
+## Patches
+
+Signal handlers and the types that `torch.load(weights_only=True)` takes are as they were after the import and after `fit`, except that
+it takes this package's components. The package's own loads of messages and checkpoints also take paths and NumPy's values.
+These patches remain:
+
+| from | patch | acts on |
+|---|---|---|
+| the import | Lightning's `saving.pl_load` | `load_from_checkpoint` of this package's checkpoints and of folders of shards |
+| the first strategy | `_CheckpointConnector._select_ckpt_path`, `resume_start` | this package's strategies: ranks agree on the checkpoint |
+| the first `ShardedStrategy` | `DTensor.item`, `__float__`, `__int__`, `__bool__`, `data` | its modules: numbers are those of whole weights, and `p.data = x` replaces the shard |
+| a split by tensor or experts | DTensor's rule for `detect_anomaly` | calls that torch would refuse |
+| a split of fused matrices | how distributed checkpoints save and load a DTensor | strided shards on a mesh of one dimension |
+
 ## Public projects
 
 Two processes, and the strategy as the only changed line (`make projects` trains them again). Numbers are errors or losses: less
@@ -72,9 +109,9 @@ def page() -> str:
     for subject in SUBJECTS.values():
         uses = "; ".join(row.text for name, row in ROWS.items() if refusal(name, subject) is not None)
         refusing.setdefault(uses, []).append(subject.name)
-        for (name, family), reason in DIFFERENT.items():
-            if family == subject.family:
-                differing.setdefault((ROWS[name].text, reason), []).append(subject.name)
+        for name, row in ROWS.items():
+            if (words := warning(name, subject)) is not None:
+                differing.setdefault((row.text, f"... {words} ..."), []).append(subject.name)
     refused = "".join(f"| {_names(names)} | {uses} |\n" for uses, names in refusing.items() if uses)
     different = "".join(f"| {_names(names)} | {use} | {why} |\n" for (use, why), names in differing.items())
     return text + EXCEPTIONS.format(refused=refused, different=different) + TAIL

@@ -239,9 +239,12 @@ def still_group(run):
 def masked_rows(run):
     module, start = Regressor(), Regressor()
     module.net[0].weight.register_hook(lambda gradient: gradient * (torch.arange(8) >= 5)[:, None])
-    run.fit(module)
+    made = run.fit(module)
     weight = whole(module.net[0].weight)
-    torch.testing.assert_close(weight[:5], start.net[0].weight[:5], rtol=0, atol=1e-7)
+    if made.optimizers[-1].param_groups[0].get("weight_decay"):  # which moves them with DDP, too
+        assert bool((weight[:5].abs() < start.net[0].weight[:5].abs()).all())
+    else:
+        torch.testing.assert_close(weight[:5], start.net[0].weight[:5], rtol=0, atol=1e-7)
     assert not torch.equal(weight[5:], start.net[0].weight[5:])
     return module
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 import torchmetrics
 from lightning.fabric.utilities.load import _load_distributed_checkpoint
@@ -58,7 +59,7 @@ def weights_on_one_rank(run: Run) -> LightningModule:
 
 @row("Hooks", "write weights between two batches")
 def weights_between_batches(run: Run) -> LightningModule:
-    module = Regressor(optimizer=still)
+    module = Regressor(optimizer=sgd if run.subject.name == "dadao" else still)  # it needs a learning rate
 
     class Write(Callback):
         def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, index: int) -> None:
@@ -729,4 +730,71 @@ def plain_file(run: Run) -> LightningModule:
     run.subject.adapt(plain)
     plain.load_state_dict(saved_weights(run.folder / "end.ckpt"))
     assert torch.equal(flat(plain), flat(module))
+    return module
+
+
+# ---------------------------------------------------------------------- weights and rows that the user holds
+
+
+class AssignedEMA(HandMadeEMA):
+    """The same by assignments, which keep the replaced memory without a copy."""
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        for name, average in self.average.items():
+            parameter = pl_module.get_parameter(name)
+            self.kept[name], parameter.data = parameter.data, average.clone()
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        for name, value in self.kept.items():
+            pl_module.get_parameter(name).data = value
+
+
+@row("Callbacks", "swap them in by `parameter.data = ...`")
+def assigned_ema(run: Run) -> LightningModule:
+    module, copied = Regressor(), Regressor()
+    losses = [
+        float(run.fit(each, callbacks=[ema]).callback_metrics["val_loss"])
+        for each, ema in ((module, AssignedEMA()), (copied, HandMadeEMA()))
+    ]
+    assert abs(losses[0] - losses[1]) < 1e-6 or not run.subject.repeatable
+    run.same(module, copied, 1e-6)
+    return module
+
+
+@row("Modules", "the row `padding_idx` of an embedding stays zero")
+def padding_row(run: Run) -> LightningModule:
+    class Tokens(nn.Embedding):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward((x[:, 0].abs() * 5).long().clamp(max=19))
+
+    module = Regressor(lambda: nn.Sequential(Tokens(20, 4, padding_idx=1), *mlp()))
+    run.fit(module)
+    assert not whole(module.net[0].weight)[1].any()
+    return module
+
+
+@row("Hooks", "mask gradients from a later step on")
+def late_mask(run: Run) -> LightningModule:
+    class Masks(Regressor):
+        def on_train_epoch_start(self) -> None:
+            if self.current_epoch == 1:
+                self.net[0].weight.register_hook(lambda gradient: gradient * (torch.arange(4) > 1))
+
+    module = Masks()
+    run.fit(module)
+    return module
+
+
+@row("Modules", "ranks with different `shared_facts()` are refused", ddp=False)
+def unequal_facts(run: Run) -> LightningModule:
+    module = Regressor()
+    module.shared_facts = lambda: {"classes": ["cat", "dog"]}
+    run.fit(module)
+    other = Regressor()
+    other.shared_facts = lambda: {"classes": ["cat", "dog"][:: 1 - 2 * (run.rank == 1)]}
+    if run.subject.ranks > 1:
+        with pytest.raises(
+            ValueError, match=r"""^ranks 0 and 1 differ in 'classes' .*\["cat", "dog"\] and \["dog", "cat"\]"""
+        ):
+            run.fit(other)
     return module

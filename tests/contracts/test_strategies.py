@@ -1,11 +1,11 @@
-"""Every row of the table with every registered strategy: as with DDP in the same processes, or refused in one line."""
+"""Every row of the table with every registered strategy: as with DDP in the same processes, refused in one line, or warned of."""
 
 from __future__ import annotations
 
 import os
 import traceback
 import warnings
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
 from tests.contracts import promises
-from tests.contracts.exceptions import DIFFERENT, refusal
+from tests.contracts.exceptions import is_refused_by_lightning, refusal, warning
 from tests.contracts.page import PAGE, ROWS, page
 from tests.contracts.subjects import EXACT, SUBJECTS
 from tests.contracts.table import Run, flat
@@ -27,13 +27,13 @@ LAYOUTS = ("diloco", "pipeline", "sharded", "zeroth_order")
 
 
 def cells():
-    """Each row with an exact mean and two more strategies in turn; with ``FULL=1`` with all."""
+    """Each row with an exact mean and two more strategies in turn, and with those that warn; with ``FULL=1`` with all."""
     others = [name for name in SUBJECTS if name != EXACT]
     for k, (row, entry) in enumerate(ROWS.items()):
         turn = {EXACT, others[2 * k % len(others)], others[(2 * k + 1) % len(others)]}
         for name, subject in SUBJECTS.items():
             chosen = FULL or name in turn or (entry.chapter == promises.CHAPTER and name in LAYOUTS)
-            if chosen and (row, subject.family) not in DIFFERENT:
+            if chosen or warning(row, subject) is not None:
                 yield row, name
 
 
@@ -60,10 +60,20 @@ def work(world, row, name, folder):
         peer["weights"], peer["seen"] = measured(row, subject.peer, world.rank, folder / "ddp")
     try:
         return measured(row, subject, world.rank, folder / "ours"), peer
-    except ValueError as error:
-        if not traceback.extract_tb(error.__traceback__)[-1].filename.startswith(PACKAGE):
+    except Exception as error:
+        ours = traceback.extract_tb(error.__traceback__)[-1].filename.startswith(PACKAGE)
+        if not (ours and isinstance(error, ValueError)) and not is_refused_by_lightning(row, subject):
             raise
         return str(error), peer
+
+
+def warnings_of(world, row, name, folder):
+    """What one rank is told in a cell that ends otherwise than with DDP."""
+    os.environ["LOCAL_RANK"] = str(world.rank)
+    with warnings.catch_warnings(record=True) as caught, suppress(AssertionError):
+        warnings.simplefilter("always")
+        measured(row, SUBJECTS[name], world.rank, folder)
+    return [str(each.message) for each in caught]
 
 
 def without_floats(seen):
@@ -76,6 +86,10 @@ def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
     subject = SUBJECTS[name]
     if subject.needs is not None:
         pytest.importorskip(subject.needs)
+    if (words := warning(row, subject)) is not None:
+        said = ranks(warnings_of, subject.ranks, row, name, tmp_path, timeout=100.0)[0]
+        assert any(words in line and "\n" not in line for line in said), said
+        return
     answers = ranks(work, subject.ranks, row, name, tmp_path, timeout=100.0)
     results, peer = [result for result, _ in answers], answers[0][1]
     refused = refusal(row, subject)
@@ -83,7 +97,7 @@ def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
         for said in results:
             assert isinstance(said, str), "it works: take it off the list of refusals"
             assert refused in said
-            assert "\n" not in said
+            assert "\n" not in said or is_refused_by_lightning(row, subject)
         return
     assert not isinstance(results[0], str), f"refused: {results[0]}"
     weights, seen = results[0]

@@ -122,6 +122,18 @@ def test_a_hook_that_is_registered_after_the_engine_is_seen():
         run.run(2)
 
 
+def test_masks_that_begin_later_are_warned_of():
+    run = simulation(plans.demo()).run(3)
+    masking(run.replicas[0]["b"])
+    with pytest.warns(UserWarning, match="^step 8: the gradient of 'b' is masked"):
+        run.run(5)
+    begun = []
+    run = simulation(plans.efficient_adam(), afterwards=lambda p: begun and mask(p)).run(3)
+    begun.append(True)
+    with pytest.warns(UserWarning, match="^step 64: the gradient of 'b' is masked"):
+        run.run(61)
+
+
 def test_hooks_that_mask_nothing_are_called_once_a_step_and_left_as_they_were():
     calls = []
 

@@ -16,7 +16,7 @@ from lightning_dopt.asynchronous.async_gossip import AsyncGossip
 from lightning_dopt.asynchronous.dadao import Dadao
 from lightning_dopt.asynchronous.edges import Matchings
 from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, rank_zero_warn
 from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
@@ -143,7 +143,14 @@ class AsyncGossipStrategy(AsyncStrategy):
                 f"AsyncGossipStrategy(momentum='dadao'): (lr, weight_decay) changed from {self._constants} to {found}; "
                 "DADAO needs constant ones, so remove the learning rate schedule"
             )
-        return super().optimizer_step(optimizer, closure, model, **kwargs)
+        out = super().optimizer_step(optimizer, closure, model, **kwargs)
+        if self.momentum == "dadao" and self.engine is not None and self.engine.step == 1:
+            for name in [name for name, p in self.engine.parameters.items() if p.grad is None][:1]:
+                rank_zero_warn(
+                    f"AsyncGossipStrategy(momentum='dadao'): {name!r} has no gradient, but the method moves all weights; freeze "
+                    "parameters that no rank uses"
+                )
+        return out
 
 
 def _constants(optimizers: Sequence[Optimizer]) -> tuple[float, float]:

@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
+import warnings
 from typing import Any
 
-from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
 from lightning_dopt.compress import DGC, GrassRows
+from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_free
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.spreading import may_spread, spreader
 from lightning_dopt.federated import client_errors
-from lightning_dopt.lightning import LightningModule, is_overridden, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import Callback, LightningModule, TrainerFn, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
 from lightning_dopt.schedules import QSR
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 
 
-def refuse_unequal_ranks(options: str, module: nn.Module) -> None:
-    """Compare the options and parameters of all ranks. Collective, on the default group.
+def refuse_unequal_ranks(options: str, module: LightningModule) -> None:
+    """Compare the options and parameters of all ranks, and before a fit their ``shared_facts()``. Collective, on the default group.
 
     Args:
         options: The options that messages depend on, such as the plan, as text.
@@ -38,9 +43,13 @@ def refuse_unequal_ranks(options: str, module: nn.Module) -> None:
         for name, p in module.named_parameters()
     ]
     texts = {"options": re.sub(r" at 0x\w+", "", options), "parameters": ", ".join(parameters)}
-    digests = [hashlib.sha256(text.encode()).digest() for text in texts.values()]
-    if all(other == digests for other in plain.all_gather(digests)):
+    facts = shared_facts(module.trainer) if module.trainer.state.fn == TrainerFn.FITTING else {}
+    digest = hashlib.sha256(json.dumps([texts, facts], sort_keys=True).encode()).hexdigest()
+    if len(set(plain.all_gather(digest))) == 1:
         return
+    all_facts = plain.all_gather(facts)
+    for rank, others in enumerate(all_facts):
+        refuse_unequal_facts(f"ranks 0 and {rank}", all_facts[0], others)
     all_texts = plain.all_gather(list(texts.values()))
     for rank, theirs in enumerate(all_texts):
         for what, one, other in zip(texts, all_texts[0], theirs, strict=True):
@@ -130,6 +139,42 @@ def warn_of_silence(engine: Engine, steps: float, size: int) -> bool:
             "were never averaged, which may be worthless; choose shorter rounds, such as a smaller sync_every"
         )
     return silent
+
+
+def overridden(trainer: Any, *hooks: str) -> list[str]:
+    """Return the names of these hooks as far as the module or a callback has them, except callbacks of the strategies."""
+    module = trainer.lightning_module
+    callbacks = [
+        each for each in trainer.callbacks if not type(each).__module__.startswith("lightning_dopt.strategies.")
+    ]
+    found = []
+    for owner, parent in [(module, LightningModule), *((each, Callback) for each in callbacks)]:
+        for hook in hooks:
+            method, usual = getattr(owner, hook, None), getattr(parent, hook, None)
+            if None not in (usual, method) and getattr(method, "__func__", method) is not usual:
+                found.append(f"{type(owner).__name__}.{hook}")
+    return found
+
+
+def warn_of_skipped_hooks(owner: str, trainer: Any) -> None:
+    """Warn of hooks around the backward pass, for strategies that have none."""
+    if hooks := overridden(trainer, "on_before_backward", "backward", "on_after_backward"):
+        rank_zero_warn(f"{owner}: has no backward pass, so {hooks[0]} is never called")
+
+
+def warn_of_unused(engine: Engine) -> None:
+    """At the first sync, warn of a parameter without a gradient if a codec of weights carries errors from tensor to tensor."""
+    for sync in engine.plan:
+        names = selected(sync, engine.parameters) if sync.what.slot == "parameters" and may_spread(sync) else []
+        unused = [name for name in names if engine.parameters[name].grad is None]
+        codec = spreader(engine.plan, sync, engine.world.size) if 0 < len(unused) < len(names) else None
+        if isinstance(codec, Compressor) and not codec.layerwise:
+            warnings.warn(
+                f"{unused[0]!r} has no gradient on this rank, but the error of {codec!r} moves it; freeze parameters that no "
+                "rank uses",
+                stacklevel=1,
+            )
+            return
 
 
 def refuse_schedulers(plan: Plan, schedulers: list[Any]) -> None:

@@ -38,6 +38,7 @@ class ConsensusModel:
         the first step, when all are equal."""
         self._swap: WeightSwap | None = None
         self._shown: list[int] = []
+        self._addresses: list[int] = []
         self._left: LeftWeights | WeightSwap | None = None
         self._own = False
         self.known = engine.mean.known = KnownMeans(engine.world)
@@ -58,6 +59,9 @@ class ConsensusModel:
         """Digests of the trained weights that are swapped in."""
         assert self._swap is not None
         return digests(live for live, _ in self._swap.lanes)
+
+    def _locate(self) -> list[int]:
+        return [p.data_ptr() for p in self.engine.parameters.values()]
 
     @property
     def shown(self) -> bool:
@@ -127,21 +131,31 @@ class ConsensusModel:
         """Swap the consensus :meth:`model` into the module until :meth:`hide`. Collective."""
         self._swap = self.model(read_only)
         self._swap.toggle()
-        self._shown = self._weights()
+        self._shown, self._addresses = self._weights(), self._locate()
 
     def renew(self) -> None:
         """Average the weights over all ranks again, if callbacks have replaced the consensus model. Collective."""
         if self._swap is None or self.engine.world.size == 1:
             return
         world = self.engine.world
-        changed = torch.tensor([self._weights() != self._shown], dtype=torch.uint8)
-        changed = changed.to(self.engine.flat.lanes[0].live.device)
+        device = self.engine.flat.lanes[0].live.device
+        assigned = [now != before for now, before in zip(self._locate(), self._addresses, strict=True)]
+        changed = torch.tensor([2 if any(assigned) else int(self._weights() != self._shown)], dtype=torch.uint8).to(
+            device
+        )
 
         def replace(part: Lane, mean: Tensor) -> None:
             part.live.copy_(mean)
 
         def agreed() -> Comm[None]:
-            if bool((yield world.all_reduce_max(changed, "consensus"))):
+            kind = int((yield world.all_reduce_max(changed, "consensus")))
+            if kind == 2:  # in new memory: the callback keeps both the parameter's own and the one that it has assigned
+                flags = yield world.all_reduce_max(torch.tensor(assigned, dtype=torch.uint8).to(device), "consensus")
+                names = [name for name, flag in zip(self.engine.parameters, flags.tolist(), strict=True) if flag]
+                for name in names:
+                    self.engine.parameters[name].data = self.engine.parameters[name].data.clone()
+                yield from self.engine.average(names)
+            elif kind:
                 self.known.forget()  # the kept memory holds the replica's own weights now
                 yield from self.engine.consensus(take=replace)
 

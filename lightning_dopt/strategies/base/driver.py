@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import Any
 
 from torch.optim import Optimizer
 
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.masked_gradients import EVERY
+from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.plan import Plan
@@ -65,6 +66,10 @@ class PlanDriver:
         inner = [_private.unwrap_optimizer(o) for o in self.trainer.optimizers]
         self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
         self.engine: Engine = self._make(self.index)
+        self.engine.shares_start = False  # the strategy does
+        self._watch_masks()
+        self.padding = PaddingRows(self.module, self.engine)
+        self._has_communicated = False
         self.copies = CopiesOfWeights(inner)
         self.writes: WrittenWeights = WrittenWeights(self.engine, self.index, self._on_write, self._watches)
         self.idle: bool = self.engine.half.idle and self.engine.world.clock is None
@@ -72,7 +77,7 @@ class PlanDriver:
 
     def reconnect(self) -> None:
         """Replace the engine by one for the module's present weights and trainable parameters."""
-        self.engine.close()
+        self.close_engine()
         self._connect()
 
     # ------------------------------------------------------------------ checks
@@ -109,6 +114,13 @@ class PlanDriver:
         self._silent = checks.warn_of_silence(self.engine, steps if known else math.inf, self.engine.world.size)
         warn_of_few_rounds(self.engine.plan, self.trainer)
 
+    def _watch_masks(self) -> None:
+        """Look for masks after backward often if the user has code there, otherwise never."""
+        hooks = checks.overridden(
+            self.trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
+        )
+        self.engine.masks.after_backward_every = EVERY if hooks or not self.module.automatic_optimization else None
+
     def never_warn(self) -> None:
         """Give no warning at the end of a run without any exchange."""
         self._silent = True
@@ -123,7 +135,10 @@ class PlanDriver:
         """Run the syncs that come before the forward pass."""
         self.meter.computed()
         self.writes.before_forward()
-        if not self.engine.rests:
+        if not self.engine.begun:
+            with self.padding.kept():
+                self.engine.run(self.engine.before_step())
+        elif not self.engine.rests:
             self.engine.run(self.engine.before_step())
 
     def wrap(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
@@ -172,6 +187,7 @@ class PlanDriver:
         else:
             self.meter.computed()
         self.engine.run(self.engine.on_gradients(self._loss_scale(), self._group(position)))
+        self.padding.clear_gradients()
 
     def _group(self, position: int) -> int:
         return position if self.index.several else 0
@@ -191,12 +207,20 @@ class PlanDriver:
         if engine.rests:
             engine.count()
             return
-        communicates = engine.communicates()
-        if communicates:
+        if engine.communicates():
             self.writes.hold()
-        with self.copies.following(engine) if communicates else nullcontext():
+            if not self._has_communicated:
+                self._begin_to_communicate()
+            with self.copies.following(engine), self.padding.kept():
+                engine.run(engine.after_step())
+        else:
             engine.run(engine.after_step())
         self.writes.synced()
+
+    def _begin_to_communicate(self) -> None:
+        self._has_communicated = True
+        if self.module.automatic_optimization:
+            checks.warn_of_unused(self.engine)
 
     # ------------------------------------------------------------------ the end
 
@@ -205,10 +229,16 @@ class PlanDriver:
         engine = self.engine
         if engine.step and not self._silent:
             checks.warn_of_silence(engine, engine.step, engine.world.size)
-        engine.run(engine.finish())
+        with self.padding.kept():
+            engine.run(engine.finish())
 
     def close(self) -> None:
         """Release the engine, also after an error. Not collective."""
+        self.close_engine()
+
+    def close_engine(self) -> None:
+        """Remove the hooks of the present engine."""
+        self.padding.close()
         self.engine.close()
 
 

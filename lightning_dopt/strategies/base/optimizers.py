@@ -139,6 +139,10 @@ class CopiesOfWeights:
             self._keys[id(optimizer)] = [key for key, apart in far.items() if apart < near or key in named]
         return self._keys[id(optimizer)]
 
+    def has_any(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer keeps copies of the weights."""
+        return bool(self._found(optimizer))
+
     @contextmanager
     def following(self, engine: Engine | None = None) -> Iterator[None]:
         """Add changes of the weights within the block to their copies, unless ``engine`` syncs no parameters."""

@@ -32,6 +32,7 @@ from lightning_dopt.lightning import (
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.driver import make_engine
+from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
@@ -152,6 +153,7 @@ class ElasticStrategy(ReplicaStrategy):
         self._received: dict[str, Any] | None = None
         self._restore: dict[str, Any] | None = None
         self._members: Members | None = None
+        self._facts: dict[str, Any] = {}
         self._made: ElasticRounds | None = None
         self._between: BetweenBatches | None = None
 
@@ -218,7 +220,7 @@ class ElasticStrategy(ReplicaStrategy):
             )
         except ImportError as error:
             raise ImportError(
-                f"{type(self).__name__} needs torchft: pip install 'lightning_dopt[elastic]' ({error})"
+                f"{type(self).__name__} needs torchft: pip install torchft 'opentelemetry-sdk<1.46' ({error})"
             ) from error
 
     def setup(self, trainer: Trainer) -> None:
@@ -228,6 +230,7 @@ class ElasticStrategy(ReplicaStrategy):
             return
         self._restore = self._received = None
         self.engine = None
+        self._facts = shared_facts(trainer)
         super().setup(trainer)
         assert isinstance(self.engine, ElasticEngine)
         self._made = ElasticRounds(self.engine, self._elastic, self.on_missed_round, self._take, self._warn)
@@ -259,6 +262,10 @@ class ElasticStrategy(ReplicaStrategy):
         while True:
             ok = world.form_quorum()
             received, self._received = self._received, None
+            if received is not None:
+                refuse_unequal_facts(
+                    f"worker {self.worker} and the run", self._facts, received.get("facts", self._facts)
+                )
             if received is not None and received["checkpoint"] is not None:
                 self._restore = received["checkpoint"]
                 rank_zero_info(f"worker {self.worker} joins at step {self._restore['global_step']}")
@@ -343,7 +350,7 @@ class ElasticStrategy(ReplicaStrategy):
         """Within the block a round changes the weights; the copies that optimizers keep of them follow."""
         assert self.driver is not None
         self.look_for_writes()
-        with self.driver.copies.following():
+        with self.driver.copies.following(), self.driver.padding.kept():
             yield
         self._writes.synced()
 
@@ -365,8 +372,8 @@ class ElasticStrategy(ReplicaStrategy):
         module = self.lightning_module
         assert module is not None
         if self.engine is None:
-            return {"checkpoint": None, "weights": copied(module.state_dict(), "cpu")}
-        return {"checkpoint": self.own_checkpoint()}
+            return {"checkpoint": None, "weights": copied(module.state_dict(), "cpu"), "facts": self._facts}
+        return {"checkpoint": self.own_checkpoint(), "facts": self._facts}
 
     def _receive(self, state: dict[str, Any]) -> None:
         self._received = state
@@ -395,6 +402,12 @@ class ElasticStrategy(ReplicaStrategy):
             if not self.driver.engine.at_rest:
                 self.rounds.end()
         self._own_states = self.driver.copies.set_aside(self.driver.copies.optimizers)
+        for optimizer in self._own_states if self.workers > 1 else ():
+            if hasattr(optimizer, "eval"):
+                rank_zero_warn(
+                    f"{type(self).__name__}: eval() of {type(optimizer).__name__} uses this worker's own state, so it gives each "
+                    "worker another model; keep that of one, or use DiLoCoStrategy"
+                )
         with self.driver.copies.following():  # eval() of a schedule-free optimizer computes the final model from them
             super().finish_training()
 

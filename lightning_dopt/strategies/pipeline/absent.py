@@ -90,7 +90,10 @@ def _mind_gradient(name: str, frame: FrameType | None) -> None:
     """Object if the code in ``frame`` takes this rank's gradients for all. Optimizers must find none, and skip the parameter."""
     callers: list[Any] = []
     while frame is not None and len(callers) < 5:
-        callers.append(frame.f_code.co_name)
+        name = frame.f_code.co_name
+        callers.append(
+            frame.f_locals.get("hook_name", name) if name.startswith("_call_") else name
+        )  # Lightning's callers
         frame = frame.f_back
     if "clip_grad_norm_" in callers:
         raise ValueError(

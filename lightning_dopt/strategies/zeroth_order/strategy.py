@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
 from lightning_dopt._checks import check_choice, check_flag, check_float, check_int
@@ -21,11 +21,10 @@ from lightning_dopt.lightning import (
     LightningModule,
     Precision,
     TrainerFn,
-    is_overridden,
     rank_zero_warn,
 )
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.checks import refuse_unequal_ranks, warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.start import share_start
@@ -340,8 +339,12 @@ def _check_training(
         raise ValueError(
             f"Trainer(precision='16-mixed'): {owner} has no gradients to scale; use 'bf16-mixed' or '16-true'"
         )
-    if is_overridden("on_after_backward", module):
-        rank_zero_warn(f"{owner}: has no backward pass, so {type(module).__name__}.on_after_backward is never called")
+    warn_of_skipped_hooks(owner, module.trainer)
+    tables = ((name, part) for name, part in module.named_modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
+    if padded := [name for name, part in tables if part.padding_idx is not None and part.weight.requires_grad]:
+        rank_zero_warn(
+            f"{owner}: a step along a random direction moves the row padding_idx of {padded[0]!r}, too; mask padded tokens"
+        )
     inner = [_private.unwrap_optimizer(optimizer) for optimizer in optimizers]
     for optimizer in inner:
         plain_sgd = isinstance(optimizer, SGD) and not any(

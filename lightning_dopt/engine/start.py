@@ -1,0 +1,44 @@
+"""Equal weights at the start, for plans that would never remove a difference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.plan import Plan
+from lightning_dopt.slots import real
+
+LABEL = "start"
+
+
+def share_start(
+    plan: Plan, parameters: Mapping[str, Tensor], anchors: Mapping[str, Tensor], world: World
+) -> Comm[bool]:
+    """Give all ranks rank 0's values of the parameters for which only gradients or changes are sent. Returns whether any differed.
+
+    Ranks compare digests first: of a parameter's anchor if it has one, since what was written after that counts as a change.
+    Other parameters may begin apart: rounds average them, or they are each rank's own.
+    """
+    sent: set[str] = set()
+    averaged: set[str] = set()
+    for sync in plan:
+        if sync.what.slot in ("parameters", "gradients"):
+            values = sync.what.slot == "parameters" and sync.signal == "value" and not sync.when.at_end
+            (averaged if values else sent).update(selected(sync, parameters))
+    names = [name for name in parameters if name in sent and name not in averaged]
+    tensors = [real(parameters[name].detach()) for name in names]
+    if world.size == 1 or not tensors:
+        return False
+    found = digests(anchors.get(name, parameters[name]) for name in names)
+    own = torch.tensor([[digest, ~digest] for digest in found], device=tensors[0].device)
+    largest = yield world.all_reduce_max(own, LABEL)
+    differing = [tensor for tensor, (high, low) in zip(tensors, largest.tolist(), strict=True) if high != ~low]
+    for tensor in differing:
+        term = torch.zeros(tensor.shape, dtype=torch.promote_types(tensor.dtype, torch.float32), device=tensor.device)
+        tensor.copy_((yield world.all_reduce(term if world.rank else term.copy_(tensor), LABEL, overhead=True)))
+    return bool(differing)

@@ -1,0 +1,49 @@
+"""What the user's code says that all ranks and sites of a run must have in common, such as the names of the classes."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from lightning_dopt.lightning import Trainer
+
+
+def shared_facts(trainer: Trainer) -> dict[str, Any]:
+    """Return the results of ``shared_facts()`` of the module and the data module, as they are after a trip through JSON.
+
+    Raises:
+        ValueError: one is no mapping of names to JSON values, or the two contradict each other.
+    """
+    facts: dict[str, Any] = {}
+    for owner in (trainer.lightning_module, getattr(trainer, "datamodule", None)):
+        if not hasattr(owner, "shared_facts"):
+            continue
+        method, given = f"{type(owner).__name__}.shared_facts()", owner.shared_facts()  # type: ignore[union-attr]
+        if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
+            raise ValueError(f"{method} must return a mapping of names to JSON values")
+        for name, value in given.items():
+            try:
+                plain = json.loads(json.dumps(value, allow_nan=False))
+            except (TypeError, ValueError) as error:
+                raise ValueError(f"{method}: {name!r} must be a JSON value: {error}") from error
+            if facts.setdefault(name, plain) != plain:
+                raise ValueError(f"{method}: the module has another value for {name!r}; give the two facts two names")
+    return facts
+
+
+def refuse_unequal_facts(who: str, one: Mapping[str, Any], other: Mapping[str, Any]) -> None:
+    """Compare two results of :func:`shared_facts`.
+
+    Raises:
+        ValueError: they differ.
+    """
+    for name in {**one, **other}:
+        texts = [json.dumps(facts[name], sort_keys=True) if name in facts else "missing" for facts in (one, other)]
+        if texts[0] != texts[1]:
+            first = max(len(os.path.commonprefix(texts)) - 30, 0)  # noqa: RUF071  they are no paths
+            here, there = ("..." * (first > 0) + t[first : first + 80] + "..." * (len(t) > first + 80) for t in texts)
+            raise ValueError(
+                f"{who} differ in {name!r} of shared_facts(), {here} and {there}: give all the same data and configuration"
+            )
