@@ -59,11 +59,20 @@ class WholeRun(LightningModule):
             trainer.should_stop, trainer.check_val_every_n_epoch = True, 1
 
     def on_validation_start(self) -> None:
+        """Note the weights that the last validation measures."""
+        if self._before_the_end is not None:
+            self._restore_trainer()
+            self._validated = self._norms() if self._ends_with_round() else None
+
+    def on_train_epoch_end(self) -> None:
+        """Restore the Trainer, if there was nothing to validate on."""
+        self._restore_trainer()
+
+    def _restore_trainer(self) -> None:
         """Give the Trainer its settings back: the run was not stopped early."""
         if self._before_the_end is not None:
             self.trainer.should_stop, self.trainer.check_val_every_n_epoch = self._before_the_end
             self._before_the_end = None
-            self._validated = self._norms() if self._ends_with_round() else None
 
     def on_train_end(self) -> None:
         """Validate again if the last round has changed the model since.

@@ -33,5 +33,9 @@ def split_of(name: str, *, alone: bool = False) -> str | None:
 
 
 def split_of_path(names: Iterable[str], *, alone: bool = False) -> str | None:
-    """Return the split of the outermost name that has one: ``test/training_notes`` is for testing."""
-    return next(filter(None, (split_of(name, alone=alone) for name in names)), None)
+    """Return the split of the outermost name that has one. Nothing is trained on that is named only ``val`` or ``test``."""
+    names = list(names)
+    outermost = next(filter(None, (split_of(name, alone=alone) for name in names)), None)
+    if outermost != "train":
+        return outermost
+    return next((split for name in names if (split := split_of(name, alone=True)) in ("val", "test")), "train")

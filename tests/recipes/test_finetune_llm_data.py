@@ -223,6 +223,8 @@ def test_tool_calls_are_the_same_in_every_spelling(tmp_path: Path) -> None:
         ("training.jsonl", "evalSet.jsonl", "testing.jsonl"),
         ("chats.jsonl", "chats_held-out.jsonl", "Test2024.jsonl"),
         ("train/test_cases.jsonl", "dev/train.jsonl", "testdata/train.jsonl"),
+        ("eval_corpus/chats.jsonl", "eval_corpus/val.jsonl", "eval_corpus/my.test.jsonl"),
+        ("training_data/a.jsonl", "val.jsonl", "training_data/test-00000-of-00001.jsonl.gz"),
         ("dev guide.txt", "valid.txt", "test.txt"),
         ("latest_interval.jsonl", "val.jsonl", "test.jsonl"),
     ],

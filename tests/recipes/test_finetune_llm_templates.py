@@ -9,6 +9,7 @@ from itertools import groupby
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from lightning_dopt.recipes.llm.finetune import rows
 from lightning_dopt.recipes.llm.finetune.chats import ChatTokens, LostError
 from lightning_dopt.recipes.llm.finetune.examples import tokenize
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
@@ -183,6 +184,22 @@ def test_what_cannot_be_mended_is_refused_with_its_place(template: str, said: st
     chat = Chat([{"role": "system", "content": "Be brief."}, *turns("q", "a")])
     with pytest.raises(ValueError, match=f"^a, line 2: the model's template {said}; take another"):
         tokenize([("a, line 2", chat)], Tokenization("tiny", tokenizer(template)), 99, "")
+
+
+def test_arguments_of_every_type_are_found(tmp_path) -> None:
+    arguments = '{"a": 1.50, "b": [true, null, {"c": "\\u00e9\\n"}], "d": ""}'
+    (tmp_path / "a.jsonl").write_text(
+        f'[{json.dumps(turns("q")[0])}, {{"role": "assistant", "function_call": {{"name": "f", "arguments": {arguments}}}}}]'
+    )
+    ((_, chat),) = rows.records(tmp_path / "a.jsonl", Columns(None), None)
+    template = template_with("kept", "object", "always", "none", 0, True)
+    assert trained_passages(template, chat.messages)[0] == [
+        f"[f {json.dumps(json.loads(arguments), ensure_ascii=False)}]<|end|>"
+    ]
+
+
+def test_examples_do_not_depend_on_the_day() -> None:
+    assert trained_passages("{{ strftime_now('%d %b %Y') }}" + CHATML, turns("q", "a"))[1][0].startswith("01 Jan 2025")
 
 
 def test_an_answer_ends_once_and_only_at_its_end() -> None:

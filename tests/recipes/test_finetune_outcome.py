@@ -73,6 +73,10 @@ def test_a_given_length_wins_and_its_end_is_validated(default: dict, given: dict
     assert (made.should_stop, made.check_val_every_n_epoch) == (False, given.get("check_val_every_n_epoch", 1))
 
 
+def test_a_run_without_validation_does_not_count_as_stopped() -> None:
+    assert not finetune("base", "chats.jsonl", data={"val_fraction": 0.0}, max_steps=1).trainer.should_stop
+
+
 # ---------------------------------------------------------------------- the pretrained model
 
 
@@ -95,6 +99,18 @@ def test_weights_that_would_be_lost_or_random_are_refused() -> None:
     transformers.BartConfig().save_pretrained("base")
     with pytest.raises(ValueError, match="it would lose its encoder"):
         CausalLM("base")
+
+
+def test_a_model_whose_class_skips_its_vision_tower_is_refused() -> None:
+    if not hasattr(transformers, "Qwen3_5Config"):
+        pytest.skip("this transformers has no such model")
+    text = {"vocab_size": 259, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "head_dim": 8}
+    vision = {"depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "out_hidden_size": 8}
+    config = transformers.Qwen3_5Config(text_config=text | {"layer_types": ["full_attention"]}, vision_config=vision)
+    transformers.Qwen3_5ForConditionalGeneration(config).save_pretrained("base")
+    with pytest.raises(ValueError, match=r"would lose .*--model.ignore_weights"):
+        CausalLM("base")
+    assert type(CausalLM("base", ignore_weights=["*vis*"]).model).__name__ == "Qwen3_5ForCausalLM"
 
 
 # ---------------------------------------------------------------------- the export

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import warnings
 from pathlib import Path
@@ -79,16 +80,22 @@ def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
         InputError: there are several splits, and none to train on.
     """
     root = Path(path).expanduser()
-    names = {file: file.relative_to(root).parts for file in files}
+    common = os.path.commonpath([file.parent.relative_to(root) for file in files]) if root.is_dir() else ""
+    names = {file: _names(file, root / common) for file in files}  # a folder that holds all of them tells none apart
     has_train = any(split_of_path(parts) == "train" for parts in names.values())
     found: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
     for file, parts in names.items():
         # Among documents, "dev guide.md" is a title.
         alone = format_of(file) == "text" and not has_train
-        stems = [part.partition(".")[0] for part in parts] if alone else parts
-        found[split_of_path(stems, alone=alone) or "train"].append(file)
+        found[split_of_path(parts, alone=alone) or "train"].append(file)
     if found["train"]:
         return found
     if found["val"] and found["test"]:
         raise InputError(f"--data.path={path}: has files for validation and testing only; name the one to train on")
     return {"train": files, "val": [], "test": []}
+
+
+def _names(file: Path, root: Path) -> list[str]:
+    """Return the folders between the root and a file, and its name without the extension."""
+    compressed = file.suffix.lower() in COMPRESSED
+    return [*file.relative_to(root).parts[:-1], Path(file.stem).stem if compressed else file.stem]

@@ -106,8 +106,22 @@ def load(name: str, lora: int, dtype: str, attention: str | None, ignored: Seque
     Raises:
         InputError: with the cause in one line.
     """
+    import transformers
+
     with _loading(name, f" with --model.attention={attention}" if attention else ""), _bars_on_terminals_only():
-        return causal_lm.load(name, lora, dtype, attention=attention, check=partial(_check_weights, name, ignored))
+        model = causal_lm.load(name, lora, dtype, attention=attention, check=partial(_check_weights, name, ignored))
+        stored = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    # Some classes skip the other parts of their model by design, and report nothing.
+    if (
+        not (lora or ignored)
+        and stored.get_text_config() is not stored
+        and model.config.get_text_config() is model.config
+    ):
+        raise InputError(
+            f"--model.name={name}: {type(model).__name__} has only its part for text, and the export would lose the others; "
+            """add --model.lora 8, or if that is meant, --model.ignore_weights '["*vis*"]'"""
+        )
+    return model
 
 
 def processor_files(name: str, config: Any) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import dataclass
+from datetime import date
 from itertools import product
 from typing import Any
 
@@ -29,6 +30,12 @@ _OPEN, _CLOSE = "\ufdd2", "\ufdd3"
 
 _MARKER = re.compile(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
 _USER = {"role": "user", "content": "Hello."}
+_FIXED_DATE = (
+    "{% macro strftime_now(format) %}{{ format"
+    + "".join(f" | replace('%{code}', '{date(2025, 1, 1).strftime('%' + code)}')" for code in "aAbBdHmMSyY")
+    + " }}{% endmacro %}{{ '' }}"
+)
+"""For templates that write the date. The true one would give a run other examples when it is resumed on the next day."""
 _ID = "call00001"  # Mistral's templates insist on nine characters
 
 Span = tuple[int, int]
@@ -76,8 +83,9 @@ class Template:
     """
 
     def __init__(self, tokenizer: Any, source: str) -> None:
-        self.tokenizer, self.source = tokenizer, source
-        self._marked = _MARKER.sub(_visible_marker, source)
+        self.tokenizer = tokenizer
+        self.source = _FIXED_DATE + source if "strftime_now" in source else source
+        self._marked = _MARKER.sub(_visible_marker, self.source)
         special = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()} - {tokenizer.unk_token}
         special = {token for token in special if token.strip()} | {tokenizer.eos_token}
         self._special = re.compile("|".join(map(re.escape, sorted(special, key=len, reverse=True))))
