@@ -186,6 +186,7 @@ nav:
       - Command line: reference/command_line.md
       - Recipes: reference/recipes.md
       - Files and limits: reference/files.md
+      - Data of the fine-tuning recipes: reference/finetune_data.md
       - Metrics: reference/metrics.md
       - Codecs: reference/codecs.md
       - Topologies: reference/topologies.md
