@@ -191,7 +191,7 @@ class PictureFolder(LightningDataModule):
             torch.default_generator.manual_seed(self.seed)
             for name in self.classes[:_DRAWN]:
                 train, val = (self._inputs(split, name, config, examples) for split in ("train", "val"))
-                rows[f"{name}: {len(train)} for training, {len(val)} for validation"] = train + val
+                rows[f"{name}: {len(train)} as in training, then {len(val)} as in validation"] = train + val
         contact_sheet(rows, config).save(os.path.expanduser(sheet))
         size = " x ".join(map(str, config["input_size"]))
         return "\n".join([*lines, "", f"{sheet} shows {len(rows)} classes as the model will see them, as {size}"])
