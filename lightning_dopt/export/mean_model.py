@@ -15,6 +15,7 @@ import torch
 from fsspec.core import url_to_fs
 from torch import nn
 
+from lightning_dopt.comm import plain
 from lightning_dopt.export import causal_lm
 from lightning_dopt.export.formats import KEY
 from lightning_dopt.lightning import LightningModule
@@ -112,7 +113,8 @@ def _read(path: str, trust: bool) -> State:
         try:
             whole_files.refuse_changed(file)
             zipped = zipfile.is_zipfile(file)
-            found = torch.load(file, map_location="cpu", weights_only=not trust, mmap=zipped)
+            with plain.allowed():
+                found = torch.load(file, map_location="cpu", weights_only=not trust, mmap=zipped)
         except pickle.UnpicklingError as error:
             if not zipped:
                 raise ValueError(f"{path} is no checkpoint of Lightning") from error

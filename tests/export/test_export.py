@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import fsspec
+import numpy as np
 import pytest
 import torch
 import yaml
@@ -226,6 +227,13 @@ def test_nothing_in_the_folder_is_lost_unasked(tmp_path: Path) -> None:
     assert {file.name for file in out.iterdir()} == {"notes.txt", "adapter_config.json"}
     run(checkpoint, out, "--overwrite")
     assert {file.name for file in out.iterdir()} == {"notes.txt", "model.safetensors"}
+
+
+def test_plain_hyperparameters_need_no_trust(tmp_path: Path) -> None:
+    settings = {"folder": Path("data"), "rate": np.float64(0.1)}
+    torch.save({"state_dict": {"w": torch.ones(1)}, "hyper_parameters": settings}, tmp_path / "a")
+    run(tmp_path / "a", tmp_path / "out")
+    assert list(load_file(tmp_path / "out/model.safetensors")) == ["w"]
 
 
 def test_what_is_no_checkpoint_is_refused_in_one_line(tmp_path: Path) -> None:
