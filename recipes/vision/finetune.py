@@ -273,7 +273,12 @@ class Finetune(WholeRun):
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
-        self.bits = saved.get("bits", FULL_BITS)
+        bits = saved.get("bits", FULL_BITS)
+        if self.label_names and bits != self.bits:
+            rank_zero_warn(
+                f"{source} was trained on deep pictures as with {bits} bits, and keeps that in place of {self.bits}"
+            )
+        self.bits = bits
         if self.label_names:
             there, here = _essentials(saved), _essentials(self._description())
             differ = [f"{key} {there[key]}, not {here[key]}" for key in here if there[key] != here[key]]
