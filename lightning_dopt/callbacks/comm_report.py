@@ -45,7 +45,7 @@ class CommReport(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Start the clock and log what stays the same."""
         self._started, self._before = time.monotonic() - self._before, 0.0
-        log_facts(trainer)
+        log_facts(trainer, pl_module)
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         """Log the time."""
@@ -68,7 +68,7 @@ class CommReport(Callback):
         return own | {"comm/latencies": exact(self._latencies)}
 
 
-def log_facts(trainer: Trainer) -> None:
+def log_facts(trainer: Trainer, pl_module: LightningModule) -> None:
     """Log the strategy, the world size and the number of trained parameters among the hyperparameters."""
     strategy = trainer.strategy
     plan = strategy.plan if isinstance(strategy, ReplicaStrategy) else None
@@ -76,7 +76,7 @@ def log_facts(trainer: Trainer) -> None:
     facts = {
         "strategy": repr(plan) if plan is not None else type(strategy).__name__,
         "world_size": trainer.world_size,
-        "parameters": sum(p.numel() for p in trainer.lightning_module.parameters() if p.requires_grad),
+        "parameters": sum(p.numel() for p in pl_module.parameters() if p.requires_grad),
     }
     for logger in trainer.loggers:
         logger.log_hyperparams({"comm_report": facts})

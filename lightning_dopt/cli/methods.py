@@ -41,7 +41,9 @@ class Model:
         """Read the shapes of a module."""
         shapes = {name: tuple(p.shape) for name, p in module.named_parameters() if p.requires_grad}
         saved = module.state_dict().keys()  # the strategy averages only these
-        return cls(shapes, sum(b.numel() for n, b in module.named_buffers() if n in saved and b.is_floating_point()))
+        buffers = {name: b.numel() for name, b in module.named_buffers() if name in saved and b.is_floating_point()}
+        in_float64 = any(name.endswith("running_var") for name in buffers)  # see FlatBuffers
+        return cls(shapes, sum(buffers.values()) * (2 if in_float64 else 1))
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,7 @@ class RunLog(Callback):
         self._started = time.monotonic()
         self._logs = trainer.is_global_zero and not any(isinstance(each, CommReport) for each in trainer.callbacks)
         if self._logs:
-            log_facts(trainer)
+            log_facts(trainer, pl_module)
 
     def on_train_batch_end(self, trainer: Any, pl_module: LightningModule, *_: Any) -> None:
         """Log the time with the training metrics."""
@@ -70,6 +70,13 @@ class RunLog(Callback):
         """Log the time with the metrics of the epoch."""
         if logged_step(trainer) - 1 > self._logged:
             self._log(trainer, logged_step(trainer) - 1)
+
+    def on_fit_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Take the loss of the final model, if the module has validated it when training ended."""
+        metrics = trainer.callback_metrics
+        name = loss_name(metrics, validation=True)
+        if name and self.validation is not None and self.validation["value"] != scalar(metrics[name]):
+            self.validation = {"name": name, "value": scalar(metrics[name]), "step": trainer.global_step}
 
     def _log(self, trainer: Any, step: int) -> None:
         self._logged = step

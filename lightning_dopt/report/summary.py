@@ -121,6 +121,8 @@ def _cell(column: Column, place: int, run: Run) -> str:
     text = "-" if value is None else column.written(value)
     if column.title == "Sent per rank":
         text += " (estimated)" * run.sent_is_estimated + " (syncs only)" * run.sent_is_partial
+    if column.title == "Final loss" and run.val and run.train and run.val.steps[-1] < run.train.steps[-1]:
+        text += f" (step {run.val.steps[-1]} of {run.train.steps[-1]})"
     if value is not None and place in column.unlike:
         text += f" ({escape(run.loss_name) if run.val else 'training'})"
     best = " class=best" if place in column.best else ""

@@ -127,7 +127,7 @@ def test_describe_measures_a_model(dopt) -> None:
     text = dopt("describe local_sgd --sync_every 10 --model torch.nn.BatchNorm1d --model.num_features 1000 -n 2")
     assert "2,000 parameters in 2 tensors (8 kB), 2 ranks, 1000 steps" in text
     assert re.search(r"parameters +100 +8 kB +800 B", text)
-    assert re.search(r"buffers +100 +8 kB +800 B", text)  # mean and variance are averaged, the counter is not
+    assert re.search(r"buffers +100 +16 kB +1\.6 kB", text)  # mean and variance in float64, and not the counter
 
 
 def test_simulate_compares_with_every_step(dopt) -> None:

@@ -4,6 +4,7 @@ Other machines are loopback, a bucket is a folder, models of the hub are tiny on
 training ends after a few steps. Python programs are forks, since a new interpreter imports torch for ten seconds.
 """
 
+import contextlib
 import os
 import re
 import shlex
@@ -110,18 +111,22 @@ def run(job):
             command = [*PROGRAMS[words[0]], *words[1:2], *bind, *words[2:], *short]
             if "fit" in words and "vision/finetune" in words:
                 command += ["--model.image_size", "32"]
-            start = subprocess.Popen if words[:2] == ["python", "-W"] else Forked
+            start = subprocess.Popen if words[:2] in NEW_INTERPRETERS else Forked
             with open(f"log{number}", "w") as log:
                 started.append(start(command, env=env, stdout=log, stderr=log, start_new_session=True))
         for number, program in enumerate(started):
             allowed = (0, CANNOT_MAKE_NODES) if "slow" in program.args else (0,)
-            assert program.wait(600) in allowed, (
+            assert program.wait(300) in allowed, (
                 f"{shlex.join(job[number][0])}\n{Path(f'log{number}').read_text()[-4000:]}"
             )
     finally:
         for program in started:
             if program.poll() is None:
-                os.killpg(program.pid, signal.SIGKILL)
+                program.terminate()  # a launcher stops its ranks
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    program.wait(30)
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(program.pid, signal.SIGKILL)
                 program.wait()
 
 
@@ -135,6 +140,7 @@ def marked(page):
 @pytest.mark.parametrize("page", map(marked, PAGES))
 def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")  # in a fork, new threads race for torch's pool
     blocks = BLOCK.findall(page.read_text())
     text = "".join(blocks)

@@ -18,7 +18,7 @@ from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.report import Options, Run, Series, runs
 from lightning_dopt.report.logs import metrics
 from lightning_dopt.report.settings import settings
-from lightning_dopt.report.summary import columns
+from lightning_dopt.report.summary import columns, table
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
 DILOCO = """\
@@ -203,6 +203,12 @@ def test_a_run_without_a_loss_is_left_out(folder: Path) -> None:
     (other / "metrics.csv").write_text("epoch,step,lr\n0,0,0.1\n")
     with pytest.warns(UserWarning, match=r"aborted: no metric with 'loss' in its name.*: lr"):
         assert set(by_name(folder)) == {"diloco", "ddp"}
+
+
+@pytest.mark.parametrize(("validated", "cell"), [(20, "1.5 (step 20 of 30)"), (30, "1.5")])
+def test_a_final_loss_of_an_earlier_step_is_marked(validated: int, cell: str) -> None:
+    run = Run("a", train=Series([10, 30], [3.0, 1.0]), val=Series([validated], [1.5]))
+    assert f'data-title="Final loss"><span>{cell}</span>' in table([run], columns([run]), [""])
 
 
 def test_units() -> None:
