@@ -13,6 +13,7 @@ from torch import nn
 from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import FORMAT, migrated
 from lightning_dopt.callbacks.lockstep import check_lockstep
+from lightning_dopt.comm import plain
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.method import Method
@@ -161,7 +162,8 @@ class LowRank(Callback):
         Raises:
             ValueError: the checkpoint has no state of this callback.
         """
-        checkpoint = torch.load(path, map_location="cpu", weights_only=True)
+        with plain.allowed():
+            checkpoint = torch.load(path, map_location="cpu", weights_only=True)
         states = checkpoint.get("callbacks", {})
         found = [state for key, state in states.items() if key.startswith("LowRank")]
         if not found:

@@ -181,7 +181,7 @@ def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     ("line", "message"),
     [
         ("simulat", "dopt: unknown command 'simulat': did you mean 'simulate'?"),
-        ("", "dopt: a command is needed: one of fit, validate, test, predict, list, describe, simulate, topology"),
+        ("", "dopt: a command is needed: one of fit, validate, test, predict, list, data, describe, simulate"),
         ("fitt", "dopt: unknown command 'fitt': did you mean 'fit'?"),
         ("describe", "dopt describe: name one of slow_link, diloco, lo_fi, "),
         ("describe dilco", "dopt describe: unknown name 'dilco': did you mean 'diloco'?"),

@@ -30,7 +30,9 @@ PROGRAMS = {"dopt": DOPT, "python": [sys.executable], "torchrun": [sys.executabl
 ELSEWHERE = ("pip", "make", "srun")
 """CI installs and makes; SLURM's environment has tests of its own."""
 NEW_INTERPRETERS = (["dopt", "workers"], ["dopt", "slow"], ["python", "-W"])
-"""Their processes cannot be forks, so they run with ``FULL=1`` only."""
+"""Their processes cannot be forks."""
+WITH_FULL = (*NEW_INTERPRETERS, ["dopt", "audit"])
+"""These take long, and run with ``FULL=1`` only."""
 CANNOT_MAKE_NODES = 125
 SHORT = shlex.split("--trainer.max_steps 4 --trainer.log_every_n_steps 2 --trainer.limit_val_batches 2")
 SCRIPT = """
@@ -46,7 +48,7 @@ Trainer(accelerator="cpu", max_steps=4, logger=False, enable_checkpointing=False
 def prepare(text):
     """Write the files that a page takes for the user's own."""
     Path("config.yaml").write_text(re.search(r"```yaml\n(.*?)```", README.read_text(), re.DOTALL)[1])
-    if "llm/" in text:
+    if "llm" in text:
         tiny_lm.save_model(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
         if "dopt recipes copy" not in text:
             tiny_lm.save_chats(Path("chats.jsonl"), range(40))
@@ -86,7 +88,7 @@ def jobs(block):
         while words and re.match(r"[A-Z_]+=", words[0]):
             name, _, value = words.pop(0).partition("=")
             target[name] = value
-        if not words or words[0] in ELSEWHERE or (words[:2] in NEW_INTERPRETERS and not FULL):
+        if not words or words[0] in ELSEWHERE or (words[:2] in WITH_FULL and not FULL):
             continue
         if "train.py" in words:
             Path("train.py").write_text(script(line))
