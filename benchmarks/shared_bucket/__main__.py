@@ -17,6 +17,7 @@ PARTS = {
     "faults": "the virtual clock",
     "hostile": "the virtual clock, a CPU",
     "hardware": "one x86 CPU with and without its vector instructions",
+    "memory": "a CPU, Linux with glibc",
 }
 """With their hardware."""
 
@@ -30,7 +31,7 @@ def main() -> None:
         reads = part in ("finetune", "hostile")
         if reads and given.text is None:
             parser.error(f"{part} needs --text")
-        module = import_module(f"benchmarks.shared_bucket.{'finetune' if part == 'finetune' else 'protocol'}")
+        module = import_module(f"benchmarks.shared_bucket.{part if part in ('finetune', 'memory') else 'protocol'}")
         found = getattr(module, "measure" if part == "finetune" else part)(*[given.text] * reads)
         found |= {
             "command": f"python -m benchmarks.shared_bucket {part}{' --text input.txt' * reads}",

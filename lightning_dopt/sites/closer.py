@@ -10,12 +10,13 @@ from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
+from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import anchors, closing, log, stopping
 from lightning_dopt.sites.client import DamagedError, each, now
 from lightning_dopt.sites.closing import Quorum, Timing
 from lightning_dopt.sites.heartbeats import Heartbeats
 from lightning_dopt.sites.joining import Entry, Reminder, polled, registered
-from lightning_dopt.sites.layout import Layout, Piece
+from lightning_dopt.sites.layout import LARGEST, Layout, Piece
 from lightning_dopt.sites.log import LEFT, SITE, ForkError, Offer, Record, at, number_of, parse_record, read_record
 from lightning_dopt.sites.snapshots import DOWNLOADS
 
@@ -84,7 +85,9 @@ class Closer:
         self._late: list[str] = []
         self._earlier: Record | None = None
         self._checks: dict[tuple[str, int], asyncio.Future[Offer]] = {}
-        self._downloads = asyncio.Semaphore(DOWNLOADS)
+        self._is_large = max(piece.nbytes for piece in self.pieces) > LARGEST / 2
+        self._downloads = asyncio.Semaphore(DOWNLOADS // 2 if self._is_large else DOWNLOADS)
+        self._decoding = asyncio.Lock()  # takes several times the memory of a piece
 
     async def record(self, uploaded: asyncio.Future[None]) -> Record:
         """Return the record of the round. This site proposes one only after its offer is ``uploaded``."""
@@ -241,7 +244,10 @@ class Closer:
         async def read(piece: Piece) -> None:
             async with self._downloads:
                 message = messages[piece.number] = await self.member.message(offer, piece)
-            squares[piece.number] = await asyncio.to_thread(anchors.measured, piece.of(offer), message, offer.step)
+            async with self._decoding:
+                squares[piece.number] = await asyncio.to_thread(anchors.measured, piece.of(offer), message, offer.step)
+            if self._is_large:
+                release_freed_memory()
 
         await each(read, self.pieces, min(DOWNLOADS, len(self.pieces)))
         norm = math.sqrt(sum(squares[number] for number in sorted(squares)))

@@ -54,7 +54,8 @@ class Result:
         if self.record.means:
             await self._from_means()
         else:
-            at_once = min(len(self.pieces), max(1, DOWNLOADS // len(self.record.counted)))
+            downloads = DOWNLOADS // 2 if self.pieces[0].nbytes > LARGEST / 2 else DOWNLOADS
+            at_once = min(len(self.pieces), max(1, downloads // len(self.record.counted)))
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
