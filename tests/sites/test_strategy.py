@@ -231,6 +231,19 @@ def test_weights_that_hooks_write_become_the_model_of_the_run_and_clamps_do_not(
     assert [step for step in written if step > 4] == [6, 8]
 
 
+def test_one_row_that_the_forward_pass_writes_stays(tmp_path):
+    class Restarts(Regressor):
+        def loss(self, batch):
+            if self.global_step == 6:
+                self.table.data[7] = 5.0
+            return super().loss(batch)
+
+    module = Restarts()
+    module.table = torch.nn.Parameter(torch.zeros(2000, 4))
+    alone(tmp_path, module, SLOW_LINK, max_steps=24)
+    assert module.table[7].tolist() == [5.0] * 4
+
+
 def test_eval_and_train_of_a_schedule_free_optimizer_cost_no_steps(tmp_path):
     def fit(run, val):
         module = Validates()

@@ -8,7 +8,6 @@ from torch import Tensor
 
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine import Engine
-from lightning_dopt.engine.equal import same_but_for_rounding as same_but_for_rounding
 from lightning_dopt.slots import real
 
 

@@ -6,9 +6,6 @@ from torch import Tensor, nn
 
 from lightning_dopt.engine.equal import digests
 
-LARGE = 10.0
-"""Smaller changes than this multiple of the last optimizer step count as part of training, such as clipping of weights."""
-
 
 class Changes:
     """Detects changes of the module on this rank.

@@ -67,9 +67,6 @@ class HasStore(ParallelStrategy):
         return path
 
 
-_private.let_choose_checkpoints(HasStore)
-
-
 class RankFiles(HasStore):
     """A strategy that resumes training exactly, with a file for each rank.
 

@@ -23,11 +23,13 @@ from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.sites.site import Site
 from lightning_dopt.strategies._private import unwrap_optimizer
+from lightning_dopt.strategies.base.facts import shared_facts
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
+from lightning_dopt.strategies.base.written import updates_last
 from lightning_dopt.strategies.sites import _private
 from lightning_dopt.strategies.sites.constants import constants
-from lightning_dopt.strategies.sites.facts import learning_rates, shared_facts
+from lightning_dopt.strategies.sites.facts import learning_rates
 from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
@@ -212,6 +214,11 @@ class SiteRounds(Callback):
             self._jump(skips)
             self._planned = trainer.global_step
         self._samples = self._samples + _count(pl_module, batch)
+
+    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
+        """Look for weights that the forward pass has written, unless an optimizer may have changed some since."""
+        if self.active and pl_module.automatic_optimization and updates_last(unwrap_optimizer(optimizer)):
+            self.writes.compare()
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
         """After an optimizer step, send or apply what is due."""

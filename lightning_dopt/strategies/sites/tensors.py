@@ -12,10 +12,9 @@ from torch import Tensor, nn
 
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.groups import device_of
-from lightning_dopt.engine.equal import digests
+from lightning_dopt.engine.equal import digests, same_but_for_rounding
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.slots import distinct, real
-from lightning_dopt.strategies.base.weights import same_but_for_rounding
 
 
 def is_sharded(tensor: Tensor) -> bool:
