@@ -51,12 +51,12 @@ class Dispatch:
             rows = torch.cat([parts[chunk] for parts in by_rank])
             sizes = self._sizes(sent, chunk), self._sizes(received, chunk)
             transfer = Transfer(self.world, *sizes, f"{self.label}/tokens", self.codec, key(self.seed, chunk))
-            message = (matrix.index_select(0, rows) for matrix in (tokens, choices.int(), weights))
+            message = (_take(matrix, rows) for matrix in (tokens, choices.int(), weights))
             leaving.append((rows, transfer.back(f"{self.label}/results"), transfer.start(*message)))
         returning = [(rows, back.start(self._compute(*wait()))) for rows, back, wait in leaving]
         total = torch.zeros_like(tokens, dtype=torch.promote_types(tokens.dtype, torch.float32))
         for rows, wait in returning:
-            total.index_add_(0, rows, wait()[0].to(total.dtype))
+            _add(total, rows, wait()[0])
         return total.to(tokens.dtype)
 
     def _counts(self, sent: Tensor) -> tuple[list[int], list[int]]:
@@ -71,14 +71,29 @@ class Dispatch:
 
     def _compute(self, tokens: Tensor, choices: Tensor, weights: Tensor) -> Tensor:
         """Return this rank's part of each token's sum."""
-        own = choices.long() - self.world.rank * self.per_rank
-        if not len(tokens):
-            # One token of weight 0 keeps this rank in the backward pass, and gives its experts gradients of 0 instead of none.
-            tokens, weights = (torch.cat([x, x.new_zeros(1, x.shape[1])]) for x in (tokens, weights[:, :1]))
-            return self.own(tokens, own.new_zeros(1, 1), weights)[:0].to(tokens.dtype)
-        pairs = ((own >= 0) & (own < self.per_rank)).flatten().nonzero()[:, 0]
-        rows = pairs // choices.shape[1]
-        chosen, weight = (x.reshape(-1, 1).index_select(0, pairs) for x in (own, weights))
-        outputs = self.own(tokens.index_select(0, rows), chosen, weight)
-        total = torch.zeros_like(tokens, dtype=torch.promote_types(tokens.dtype, torch.float32))
-        return total.index_add_(0, rows, outputs.to(total.dtype)).to(tokens.dtype)
+        return own_part(self.own, self.per_rank, tokens, choices.long() - self.world.rank * self.per_rank, weights)
+
+
+def own_part(experts: Experts, count: int, tokens: Tensor, choices: Tensor, weights: Tensor) -> Tensor:
+    """Return the terms of each token's sum for the choices from 0 to ``count - 1``, which ``experts`` computes one by one."""
+    if not len(tokens):
+        # One token of weight 0 keeps this rank in the backward pass, and gives its experts gradients of 0 instead of none.
+        tokens, weights = (torch.cat([x, x.new_zeros(1, x.shape[1])]) for x in (tokens, weights[:, :1]))
+        return experts(tokens, choices.new_zeros(1, 1), weights)[:0].to(tokens.dtype)
+    pairs = ((choices >= 0) & (choices < count)).flatten().nonzero()[:, 0]
+    rows = pairs // choices.shape[1]
+    chosen, weight = (x.reshape(-1, 1).index_select(0, pairs) for x in (choices, weights))
+    outputs = experts(_take(tokens, rows), chosen, weight)
+    total = torch.zeros_like(tokens, dtype=torch.promote_types(tokens.dtype, torch.float32))
+    return _add(total, rows, outputs).to(tokens.dtype)
+
+
+# Rows repeat in both functions. index_add_, which is also the backward pass of index_select, then has no fixed order on CUDA;
+# index_put_, that of indexing, has none on the CPU.
+def _take(matrix: Tensor, rows: Tensor) -> Tensor:
+    return matrix.index_select(0, rows) if matrix.is_cpu else matrix[rows]
+
+
+def _add(total: Tensor, rows: Tensor, terms: Tensor) -> Tensor:
+    terms = terms.to(total.dtype)
+    return total.index_add_(0, rows, terms) if total.is_cpu else total.index_put_((rows,), terms, accumulate=True)

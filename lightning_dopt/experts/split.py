@@ -14,6 +14,7 @@ from lightning_dopt._patch import patched
 from lightning_dopt._random import key
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.experts import check
 from lightning_dopt.experts.dispatch import Dispatch
 from lightning_dopt.experts.layers import arguments, find_experts
 from lightning_dopt.experts.profile import fastest, profile
@@ -145,7 +146,8 @@ class ExpertSplit:
         self.is_auto = chunks == "auto"
         self.chunks = None if chunks == "auto" else chunks
         self.seconds: dict[int, float] = {}
-        self._layers = list(routed_layers(model).values())
+        self._names, self._layers = list(routed_layers(model)), list(routed_layers(model).values())
+        self._checked: set[int] = set()
         self._calls = 0
         agreement.join_route = self._join
         for index, experts in enumerate(self._layers):
@@ -156,6 +158,8 @@ class ExpertSplit:
         experts, kind = self._layers[index], tokens.device.type
         self.world.step = self.step()
         own = _own_weights(experts)
+        if index not in self._checked:
+            self._check(index, tokens, choices, weights)
         autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
         call = _Call(tokens.shape[1], choices.shape[1], *map(_DTYPES.index, (tokens.dtype, weights.dtype, autocast)))
         trained = [
@@ -173,6 +177,21 @@ class ExpertSplit:
         self._calls += 1
         before_backward = partial(self.agreement.route, experts, (self._calls,), optional=False)
         return _End.apply(self._dispatch(index, own)(tokens, choices, weights), before_backward)
+
+    def _check(self, index: int, tokens: Tensor, choices: Tensor, weights: Tensor) -> None:
+        """Compare a layer with its split form.
+
+        Raises:
+            ValueError: they differ.
+        """
+        experts = self._layers[index]
+        usual: Any = type(experts).__bases__[1]
+        if (problem := check.problem(experts, usual.forward, tokens, choices, weights)) is not None:
+            raise ValueError(
+                f"{OWNER}: {self._names[index]!r} {problem}; each choice of each token must be computed on its own, with sizes "
+                "taken from the weights or from num_experts; or leave split out"
+            )
+        self._checked.add(index)
 
     def _dispatch(self, index: int, own: Mapping[str, Any]) -> Dispatch:
         experts = self._layers[index]

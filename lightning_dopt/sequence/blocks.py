@@ -9,6 +9,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_dopt._probe import widened
+
 
 def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
     """Return the blocks by name: the elements of the list of equal modules with the most parameters, among those that fit.
@@ -90,6 +92,14 @@ class Call:
     def without_caches(self) -> Call:
         """Return the call without the objects in which transformers collects keys and values."""
         return self._mapped(lambda _, value: None if hasattr(value, "get_seq_length") else value)
+
+    def widened(self) -> Call:
+        """Return the call with its tensors in at least float32."""
+
+        def one(name: str, value: Any) -> Any:
+            return type(value)(one(name, entry) for entry in value) if type(value) in (tuple, list) else widened(value)
+
+        return self._mapped(one)
 
     def _mapped(self, function: Callable[[str, Any], Any]) -> Call:
         names = [*self._names, *[""] * len(self.args)]

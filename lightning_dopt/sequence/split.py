@@ -4,25 +4,27 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lightning_dopt._patch import kept_buffers, patched
+from lightning_dopt._patch import patched
+from lightning_dopt._probe import repeat_heads
 from lightning_dopt._random import forked_random, key
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.sequence.blocks import Call, find_blocks, hidden_of, with_hidden
+from lightning_dopt.sequence.check import Comparison
 from lightning_dopt.sequence.segments import Gather, Route, Segments
 
 LABEL = "sequence"
 SHORTEST = 2
 """Tokens of a segment below which a sequence stays whole: attention treats a single token as one step of generation."""
-_PROBE = 4
-"""Tokens for each rank in the comparison of a split block with the whole one."""
+_LOWER_RIGHT = ("cuda",)
+"""Devices with kernels for causal attention of fewer queries than keys, which need no mask."""
 
 
 class SequenceSplit:
@@ -40,7 +42,7 @@ class SequenceSplit:
         with split.backward():
             loss.backward()
 
-    At its first call each block is compared with its split form on a short input, and refused if they differ.
+    At its first call each block is compared with its split form, and again for each longer sequence; it is refused if they differ.
 
     Args:
         model: The model, with equal weights on all ranks.
@@ -66,7 +68,7 @@ class SequenceSplit:
         self._index = {id(block): k for k, block in enumerate(self.blocks.values())}
         if any(getattr(getattr(part, "config", None), "output_router_logits", False) for part in model.modules()):
             raise ValueError(f"{self.owner}: {_BALANCING}")
-        self._checked: set[int] = set()
+        self._checked: dict[int, int] = {}  # for each block, the longest sequence
         self._segments: Segments | None = None  # of the last pass through the blocks; None if it was not split
         self._lengths: set[int] = set()  # of all passes that the next backward pass may repeat
         self._block: int | None = None  # the one that is running
@@ -124,8 +126,8 @@ class SequenceSplit:
         segments = self._segments
         if segments is None:
             return None
-        if index not in self._checked:
-            self._compare(index, call, segments.length)
+        if segments.length > self._checked.get(index, 0):
+            self._compare(index, call, segments)
         if index == 0:
             call = call.with_hidden(segments.cut(call.hidden, call.axis).contiguous())
         # Segments drop other elements, and ranks draw alike after the block, however many numbers it has taken.
@@ -193,6 +195,10 @@ class SequenceSplit:
         if attn_mask is not None and attn_mask.shape[-2] == segments.length:
             attn_mask = segments.cut(attn_mask, -2)
         if is_causal and segments.rank:
+            if options.pop("enable_gqa", False):
+                key, value = repeat_heads(query, key, value)
+            if query.device.type in _LOWER_RIGHT and not self._probing:
+                return _attend_to_earlier(usual, query, key, value, dropout_p, **options)
             attn_mask, is_causal = self._causal_mask(query, key.shape[-2]), False
         return usual(query, key, value, attn_mask, dropout_p, is_causal, **options)
 
@@ -213,46 +219,47 @@ class SequenceSplit:
 
     # ------------------------------------------------------------------ the comparison
 
-    def _compare(self, index: int, call: Call, length: int) -> None:
-        """Run a block whole and split on a short random input. Collective.
+    def _compare(self, index: int, call: Call, segments: Segments) -> None:
+        """Run a block whole and split. Collective.
 
         Raises:
-            ValueError: on all ranks, if the outputs differ on one.
+            ValueError: on all ranks, if the results differ on one.
         """
-        self._checked.add(index)
-        short = Segments(min(length, _PROBE * self.world.size + 1), self.world.size, self.world.rank)
-        shape = list(call.hidden.shape)
-        shape[call.axis] = short.length
-        hidden = torch.randn(shape, generator=torch.Generator().manual_seed(index)).to(call.hidden)
-        call = call.without_caches().cut(length, lambda x, axis: x.narrow(axis, 0, short.length), masks=True)
-        call = call.with_hidden(hidden)
-        modes = [(part, part.training) for part in call.block.modules()]
-        with ExitStack() as stack:
-            stack.enter_context(torch.enable_grad())  # otherwise torch's own layers take a path without attention calls
-            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_same, _same))  # hidden from checkpointing
-            stack.enter_context(forked_random(hidden.device))
-            stack.enter_context(kept_buffers(call.block))
-            for part, training in modes:
-                stack.callback(setattr, part, "training", training)
-            call.block.eval()
-            whole = call.run().detach()
-            stack.enter_context(patched(self, _segments=short, _block=index, _probing=True))
-            try:
-                split = call.with_hidden(short.cut(hidden, call.axis).contiguous()).cut(short.length, short.cut).run()
-            except (RuntimeError, AssertionError) as error:
-                if type(error) not in (RuntimeError, AssertionError):
-                    raise
-                self._refuse(index, f"{_ADVICE} ({str(error).splitlines()[0]})")
-        # Against the change that the block makes, which may be small next to its input; rounding is relative to the whole.
-        reduced = torch.is_autocast_enabled(hidden.device.type)
-        rounding = 16 * torch.finfo(torch.bfloat16 if reduced else whole.dtype).eps
-        change = whole - hidden if whole.shape == hidden.shape else whole
-        allowed = (1e-4 + reduced * rounding) * change.abs().max() + 16 * torch.finfo(
-            whole.dtype
-        ).eps * whole.abs().max()
-        wrong = ~((split.detach() - short.cut(whole, call.axis)).abs().max() <= allowed)
-        if bool(self.world.all_reduce_max(wrong.view(1).to(torch.uint8), LABEL).wait()):
-            self._refuse(index, _ADVICE)
+        comparison = Comparison(call, segments)
+
+        def splitting(short: Segments) -> AbstractContextManager[None]:
+            return patched(self, _segments=short, _block=index, _probing=True)
+
+        problem = None if index in self._checked else comparison.with_attention(splitting)
+        problem = problem or comparison.at_all_positions()
+        self._checked[index] = segments.length
+        words = (problem or "").encode()
+        lengths = torch.zeros(self.world.size, dtype=torch.int64, device=call.hidden.device)
+        lengths[self.world.rank] = len(words)
+        found: list[int] = self.world.all_reduce_max(lengths, LABEL).wait().tolist()
+        if any(found):  # the first rank is right where later ones count positions from 0 again
+            first = next(rank for rank, length in enumerate(found) if length)
+            text = torch.tensor(list(words) if self.world.rank == first else [0] * found[first], dtype=torch.uint8)
+            self._refuse(
+                index, bytes(self.world.all_reduce_max(text.to(lengths.device), LABEL).wait().tolist()).decode()
+            )
+
+
+def _attend_to_earlier(
+    usual: Any, query: Tensor, key: Tensor, value: Tensor, dropout_p: float, **options: Any
+) -> Tensor:
+    """Causal attention of queries at the end of their keys, by FlashAttention where torch can."""
+    from torch.nn.attention.bias import causal_lower_right
+
+    bias = causal_lower_right(1, 1)  # it allocates memory of its size, which it never uses
+    bias.seq_len_q, bias.seq_len_kv = query.shape[-2], key.shape[-2]
+    if torch.is_autocast_enabled(kind := query.device.type) and query.dtype != torch.float64:
+        query, key, value = (
+            x.to(torch.get_autocast_dtype(kind)) for x in (query, key, value)
+        )  # the bias comes before autocast
+    with patched(functional, scaled_dot_product_attention=usual):  # the bias looks the function up
+        output: Tensor = usual(query, key, value, bias, dropout_p, False, **options)
+    return output
 
 
 _SKIPPED = "was skipped, as by LayerDrop; run all blocks in their order"
@@ -260,11 +267,3 @@ _BALANCING = (
     "the balancing loss of the experts would see one segment; set output_router_logits=False, or use "
     "ShardedStrategy(split='experts')"
 )
-_ADVICE = (
-    "gives another result on segments: it must mix tokens only through scaled_dot_product_attention; with transformers pass "
-    "attn_implementation='sdpa'"
-)
-
-
-def _same(tensor: Tensor) -> Tensor:
-    return tensor

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._patch import kept_buffers, patched
-from lightning_dopt._random import forked_random
+from lightning_dopt import _probe
+from lightning_dopt._patch import patched
+from lightning_dopt._random import key
 from lightning_dopt.split import _private
-from lightning_dopt.split.layers import OWNER, SHARED, Unit, is_transposed
+from lightning_dopt.split.layers import OWNER, SHARED, Unit
 from lightning_dopt.split.parameters import WHOLE, Cut, Views, local
 from lightning_dopt.split.sums import CHECK, Sums
-
-Weights = dict[nn.Module, dict[str, Tensor]]
 
 
 def signature(unit: Unit, arguments: Any) -> object:
@@ -27,19 +26,17 @@ def signature(unit: Unit, arguments: Any) -> object:
 
 
 @contextmanager
-def probing(module: nn.Module, sums: Sums, device: torch.device) -> Iterator[None]:
-    """Within the block, a module runs without dropout and codec, and leaves no trace in buffers and random numbers."""
-    with ExitStack() as stack:
-        stack.enter_context(patched(sums, checking=True))
-        stack.enter_context(torch.autograd.graph.saved_tensors_hooks(Tensor.detach, _same))  # past checkpointing
-        stack.enter_context(forked_random(device))
-        stack.enter_context(kept_buffers(module))
-        for part in module.modules():
-            stack.enter_context(patched(part, training=False))
+def probing(
+    module: nn.Module, sums: Sums, device: torch.device, tables: _probe.Tables, precise: bool
+) -> Iterator[None]:
+    """Within the block, a module runs as a probe, and its sums without a codec."""
+    with patched(sums, checking=True), _probe.probing(module, device, tables, precise):
         yield
 
 
-def differ(whole: Sequence[Tensor], split: Sequence[Tensor], sums: Sums, floor: float = 0.0) -> bool:
+def differ(
+    whole: Sequence[Tensor], split: Sequence[Tensor], sums: Sums, floor: float = 0.0, precise: bool = False
+) -> bool:
     """Return whether any rank's results differ by more than rounding. Collective.
 
     Args:
@@ -47,9 +44,11 @@ def differ(whole: Sequence[Tensor], split: Sequence[Tensor], sums: Sums, floor: 
         split: Those to check.
         sums: Of the ranks.
         floor: A result is measured against its norm, but at least against this share of the largest norm.
+        precise: Whether they were computed without autocast.
     """
     kind = whole[0].device.type
-    is_coarse = torch.is_autocast_enabled(kind) or any(t.is_floating_point() and t.element_size() < 4 for t in whole)
+    autocast = torch.is_autocast_enabled(kind) and not precise
+    is_coarse = autocast or any(t.is_floating_point() and t.element_size() < 4 for t in whole)
     pairs = [(one.detach().float(), other.detach().float()) for one, other in zip(whole, split, strict=True)]
     norms = torch.stack([one.norm() for one, _ in pairs])
     errors = torch.stack([(a - b).norm() if a.shape == b.shape else a.new_full((), torch.inf) for a, b in pairs])
@@ -79,78 +78,99 @@ def compare(
         ValueError: on all ranks, if they differ on one.
     """
     world, device = sums.world, next(unit.module.parameters()).device
-    weights = {part: _weights(part, unit, device) for part in unit.module.modules() if part not in others}
-    cuts = {part: {key: unit.cuts.get(part, {}).get(key, WHOLE) for key in own} for part, own in weights.items()}
-    kept = [(part, key) for part, own in cuts.items() for key, cut in own.items() if cut.dim is None]
 
-    def run(rank: int | None) -> tuple[list[Tensor], list[Tensor]]:
-        with ExitStack() as stack:
-            stack.enter_context(probing(unit.module, sums, device))
-            used: Weights = {}
-            for part, own in weights.items():
-                values = {k: w if rank is None else cuts[part][k].shard(w, rank, world.size) for k, w in own.items()}
-                used[part] = {key: _leaf(value) for key, value in values.items()}
-                table = dict(part._parameters.items()) | used[part]
-                table = table if rank is None else Views(table, cuts[part], world.size, lambda _: True)
-                stack.enter_context(patched(part, _parameters=table))
-            results, gradients = _results(forward, arguments, [used[part][key] for part, key in kept])
-            for k, (part, key) in enumerate(kept if gradients and rank is not None else ()):
-                if cuts[part][key].partial:
+    def run(rank: int | None, precise: bool) -> tuple[list[Tensor], list[Tensor]]:
+        tables: dict[nn.Module, Mapping[str, Any]] = {}
+        kept: list[tuple[Tensor, Cut]] = []
+        for seed, part in enumerate(unit.module.modules()):
+            if part in others:
+                tables[part] = _widened(part) if precise else part._parameters
+                continue
+            own = _weights(part, unit, device, seed, precise)
+            cuts = {key: unit.cuts.get(part, {}).get(key, WHOLE) for key in own}
+            own = {key: _leaf(w if rank is None else cuts[key].shard(w, rank, world.size)) for key, w in own.items()}
+            kept += [(own[key], cut) for key, cut in cuts.items() if cut.dim is None]
+            table = dict(part._parameters.items()) | own
+            tables[part] = table if rank is None else Views(table, cuts, world.size, lambda _: True)
+        with probing(unit.module, sums, device, tables, precise):
+            results, gradients = _results(forward, arguments, [weight for weight, _ in kept], precise)
+            for k, (_, cut) in enumerate(kept if gradients and rank is not None else ()):
+                if cut.partial:
                     gradients[k] = sums.start(gradients[k] / world.size, CHECK)()
             return results, gradients
 
-    with whole():
-        right, right_gradients = run(None)
+    precise = True
+    try:
+        with whole():
+            try:
+                right, right_gradients = run(None, precise)
+            except RuntimeError:
+                if not _probe.is_coarse(device, *(p.dtype for p in unit.module.parameters() if p.is_floating_point())):
+                    raise
+                precise = False  # FlashAttention's own package has no float32
+                right, right_gradients = run(None, precise)
+    except Exception as error:
+        raise ValueError(
+            f"{OWNER}: {unit.name!r} cannot be compared with its whole form ({_probe.failure(error)}), as when it takes the keys "
+            "of another layer; leave it out, as with layers=['*.mlp.*']"
+        ) from error
     advice = (
         "between its colwise and rowwise layers each feature or head must be computed on its own, with sizes taken from the "
         "tensors or from num_heads; correct layers=, or leave it out there"
     )
     try:
-        split, gradients = run(world.rank)
-    except (RuntimeError, AssertionError, ValueError) as error:
-        if type(error) not in (RuntimeError, AssertionError, ValueError) or OWNER in str(error):
-            raise
-        line = (str(error).splitlines() or [type(error).__name__])[0]
-        raise ValueError(f"{OWNER}: {unit.name!r} fails when it is split ({line}): {advice}") from error
-    if differ(right, split, sums):
+        split, gradients = run(world.rank, precise)
+    except Exception as error:
+        raise ValueError(
+            f"{OWNER}: {unit.name!r} fails when it is split ({_probe.failure(error)}): {advice}"
+        ) from error
+    if differ(right, split, sums, precise=precise):
         raise ValueError(f"{OWNER}: {unit.name!r} gives another result when it is split: {advice}")
-    if gradients and differ(right_gradients, gradients, sums, 0.05):  # that of a bias of keys is only rounding
+    if gradients and differ(right_gradients, gradients, sums, 0.05, precise):  # that of a bias of keys is only rounding
         raise ValueError(
             f"{OWNER}: {unit.name!r} gets other gradients when it is split; in layers=, give the modules with parameters between "
             f"its colwise and rowwise layers the style {SHARED!r}"
         )
 
 
-def _weights(part: nn.Module, unit: Unit, device: torch.device) -> dict[str, Tensor]:
-    """Whole values for a module's parameters: random ones in the unit's layers, where real ones may be zero or far away."""
+def _weights(part: nn.Module, unit: Unit, device: torch.device, seed: int, precise: bool) -> dict[str, Tensor]:
+    """Whole random values for a module's parameters."""
     cuts: Mapping[str, Cut] = unit.cuts.get(part, {})
     values = {}
-    for key, parameter in part._parameters.items():
+    for k, (name, parameter) in enumerate(part._parameters.items()):
         if parameter is None:
             continue
-        if key not in cuts:
-            values[key] = local(parameter.detach())
+        if not parameter.is_floating_point() or parameter.itemsize == 1:
+            values[name] = local(parameter.detach())
             continue
-        cut = cuts[key]
-        value = _random(parameter.shape, parameter.dtype, device, 2 + list(unit.cuts).index(part))
-        if value.dim() == 2:
-            value /= value.shape[1 - is_transposed(part)] ** 0.5
+        dtype = _probe.wide(parameter.dtype) if precise else parameter.dtype
+        value = values[name] = _probe.random_weight(parameter.shape, dtype, device, key(seed, k))
+        cut = cuts.get(name, WHOLE)
         if cut.dim is not None:  # so that a norm over all features has quite another value on each rank
             ramp = torch.linspace(0.25, 1.5, value.shape[cut.dim] // cut.parts, device=device).repeat(cut.parts)
             value.movedim(cut.dim, -1).mul_(ramp)
-        values[key] = value
     return values
 
 
-def _results(forward: Callable[..., Any], arguments: Any, weights: list[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+def _widened(part: nn.Module) -> Mapping[str, Any]:
+    """The real parameters of a module that another unit has cut, in at least float32."""
+    table: Any = part._parameters
+    wide = {name: p if p is None else p.detach().to(_probe.wide(p.dtype)) for name, p in table.items()}
+    return Views(wide, table.cuts, table.size, table.computes) if isinstance(table, Views) else wide
+
+
+def _results(
+    forward: Callable[..., Any], arguments: Any, weights: list[Tensor], precise: bool
+) -> tuple[list[Tensor], list[Tensor]]:
     """A unit's output for a random input with the gradients of its inputs; and the gradients of some weights."""
     values, rebuild = _private.flatten(arguments)
     values = [None if _private.is_cache(value) else value for value in values]
+    values = [_probe.widened(value) for value in values] if precise else values
     first = next((k for k, v in enumerate(values) if isinstance(v, Tensor) and v.is_floating_point()), None)
     inputs = []
     for k, value in enumerate(values):
         if k == first or _needs_gradient(value):
-            inputs.append(_leaf(_random(value.shape, value.dtype, value.device, 0) if k == first else value))
+            inputs.append(_leaf(_probe.random(value.shape, value.dtype, value.device, 0) if k == first else value))
             values[k] = inputs[-1].clone()  # the unit may change it in place
     args, kwargs = rebuild(values)
     output = next(value for value in _private.flatten(forward(*args, **kwargs))[0] if isinstance(value, Tensor))
@@ -158,15 +178,10 @@ def _results(forward: Callable[..., Any], arguments: Any, weights: list[Tensor])
         return [output], []
     leaves = [*inputs, *weights]
     needed = [leaf for leaf in leaves if leaf.requires_grad]
-    direction = _random(output.shape, output.dtype, output.device, 1)
+    direction = _probe.random(output.shape, output.dtype, output.device, 1)
     found = iter(torch.autograd.grad(output, needed, direction, materialize_grads=True) if needed else ())
     gradients = [next(found) if leaf.requires_grad else torch.zeros_like(leaf) for leaf in leaves]
     return [output, *gradients[: len(inputs)]], gradients[len(inputs) :]
-
-
-def _random(shape: torch.Size, dtype: torch.dtype, device: torch.device, seed: int) -> Tensor:
-    generator = torch.Generator().manual_seed(seed)
-    return torch.randn(shape, generator=generator, device="cpu").to(device, dtype)
 
 
 def _leaf(value: Tensor) -> Tensor:
@@ -175,7 +190,3 @@ def _leaf(value: Tensor) -> Tensor:
 
 def _needs_gradient(value: Any) -> bool:
     return isinstance(value, Tensor) and value.requires_grad
-
-
-def _same(tensor: Tensor) -> Tensor:
-    return tensor

@@ -81,7 +81,7 @@ class Chunks:
             if count < 2:
                 return forward(*arguments[0], **arguments[1])
             if (name, is_cut) not in self._checked:
-                with check.probing(stack, sums, first.device):
+                with check.probing(stack, sums, first.device, {}, precise=False):
                     self._compare(name, partial(forward, *arguments[0], **arguments[1]), calls, sums)
                 self._checked.add((name, is_cut))
             return self._joined(name, take_turns(calls))

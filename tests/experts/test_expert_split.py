@@ -248,7 +248,33 @@ class DropsOne(Language):
         return [Language.training_step(self, batch, 0) for _ in range(2)][self.global_rank]
 
 
+class Limited(torch.nn.Module):
+    """Experts that start at zero, and drop the tokens beyond their capacity."""
+
+    num_experts = 4
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(4, 4, 4))
+
+    def forward(self, tokens, choices, weights):
+        places = torch.nn.functional.one_hot(choices, self.num_experts).sum(1).cumsum(0).gather(1, choices)
+        kept = weights * (places <= 1.25 * choices.numel() / self.num_experts)
+        return torch.einsum("nk,nkij,nj->ni", kept, self.weight[choices], tokens)
+
+
+class WithCapacity(Regressor):
+    def __init__(self):
+        super().__init__()
+        self.experts = Limited()
+
+    def loss(self, batch):
+        weights, choices = batch[0].topk(2)
+        return super().loss([self.experts(batch[0], choices, weights), batch[1]])
+
+
 REFUSED = {
+    "capacity": (WithCapacity, "'experts' gives another result"),
     "calls": (lambda: Twice(mixture()), "differ in their use of 'model.model.layers.0.mlp.experts'"),
     "backward": (lambda: DropsOne(mixture()), "differ in their use of 'model.model.layers.1.mlp.experts'"),
     "dense": (Regressor, "has no mixture with stacked experts"),
@@ -259,7 +285,7 @@ REFUSED = {
 def refused(world, name):
     make, words = REFUSED[name]
     with pytest.raises(ValueError, match=words):
-        made(world, split(), max_steps=1).fit(make(), regression() if name == "dense" else texts(2))
+        made(world, split(), max_steps=1).fit(make(), regression() if name in ("dense", "capacity") else texts(2))
 
 
 @pytest.mark.parametrize("name", REFUSED)

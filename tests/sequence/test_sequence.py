@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -93,7 +95,52 @@ def balanced_by_call():
     return model, lambda: model(ids := tokens()[0], labels=ids, output_router_logits=True).loss
 
 
+class Attends(nn.Module):
+    """Attention that starts at zero, with a term that depends on the length of its input."""
+
+    def __init__(self, scale=lambda positions: 1.0, window=None):
+        super().__init__()
+        self.scale, self.window = scale, window
+        self.qkv, self.gate = nn.Linear(8, 24), nn.Parameter(torch.zeros(()))
+
+    def forward(self, x):
+        query, key, value = self.qkv(x).chunk(3, -1)
+        positions, mask = torch.arange(x.shape[1])[:, None], None
+        if self.window is not None and len(positions) > self.window:
+            mask = (positions >= positions.T) & (positions - positions.T < self.window)
+        mixed = nn.functional.scaled_dot_product_attention(
+            query * self.scale(positions), key, value, mask, 0.0, mask is None
+        )
+        return x + self.gate * mixed
+
+
+def attends(lengths=(LENGTH,), **options):
+    model = nn.Sequential(Attends(**options), Attends(**options))
+
+    def loss():
+        with torch.autocast("cpu", torch.bfloat16):
+            return sum(model.float()(torch.ones(1, length, 8)).sum() for length in lengths)
+
+    return nn.ModuleDict({"blocks": model}), loss
+
+
+class Fails(nn.Module):
+    def forward(self, x):
+        return x + {LENGTH: 1.0}[x.shape[1]]
+
+
+def failing():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Sequential(Fails(), Fails()))
+    return model, lambda: model(torch.ones(1, LENGTH, 2, dtype=torch.float64)).sum()
+
+
 REFUSED = {
+    "'blocks.0' .* take positions as an argument": lambda: attends(scale=lambda positions: 1 + 0.05 * positions),
+    "'blocks.0' .* segments of 40 tokens": lambda: attends(
+        (19, 40), scale=lambda positions: 1 + 0.1 * (positions > 30)
+    ),
+    "'blocks.0' .* segments of 19 tokens": lambda: attends(window=12),
+    "'1.0' cannot be checked .*KeyError": failing,
     "balancing loss of the experts": lambda: mixtral(output_router_logits=True),
     "would see one segment": balanced_by_call,
     "gives another result": smoothing,
@@ -112,3 +159,26 @@ def refusal(world, words):
 @pytest.mark.parametrize("words", REFUSED)
 def test_a_model_that_the_split_would_change_is_refused_on_all_ranks(words, ranks):
     assert not any("\n" in line for line in ranks(refusal, 2, words))
+
+
+def masks(world, devices):
+    """The error of Llama with grouped queries, and the kinds of masks that attention gets in its last call."""
+    usual, calls = nn.functional.scaled_dot_product_attention, []
+
+    class Notes(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            if function is usual:
+                calls.append(
+                    (type(args[3]).__name__ if len(args) > 3 else None, (kwargs or {}).get("enable_gqa", False))
+                )
+            return function(*args, **(kwargs or {}))
+
+    with mock.patch("lightning_dopt.sequence.split._LOWER_RIGHT", devices), Notes():
+        return error(world, lambda: llama(padded=False)), calls[-1]
+
+
+@pytest.mark.parametrize(("devices", "mask"), [((), "Tensor"), (("cpu",), "CausalBias")])
+def test_later_ranks_attend_in_a_way_that_fused_kernels_take(devices, mask, ranks):
+    found, call = ranks(masks, 2, devices)[1]
+    assert found < 1e-6
+    assert call == (mask, False)

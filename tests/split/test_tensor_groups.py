@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from functools import partial
 
 import pytest
@@ -42,6 +43,26 @@ def averaged(world):
 
 def test_groups_read_other_batches_and_average_their_gradients(ranks):
     ranks(averaged, 4)
+
+
+class Drifts(Task):
+    def on_train_batch_end(self, *_):
+        whole = next(p for p in self.parameters() if p.placements[0].is_replicate())
+        whole.detach().to_local().add_(1e-6 * self.global_rank)
+
+
+def drifted(world):
+    module = Drifts(MODELS["bytes"])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        fitted(world, module, split(), texts(8), max_steps=2)
+    return flat(module), sum("not split differ within a group" in str(each.message) for each in caught)
+
+
+def test_whole_weights_that_drift_apart_within_a_group_are_united(ranks):
+    (first, warned), (second, _) = ranks(drifted, 2)
+    assert torch.equal(first, second)
+    assert warned == 1
 
 
 def with_diloco(world):

@@ -209,6 +209,22 @@ class OnItsOwn(Regressor):
         return self.net.up(batch[0]).mean()
 
 
+class Shifted(nn.Module):
+    """Mixes the features a little, by a gate that starts at zero."""
+
+    def __init__(self):
+        super().__init__()
+        self.gate = nn.Parameter(torch.zeros(()), requires_grad=False)
+
+    def forward(self, x):
+        return x + 0.02 * self.gate * x.flip(-1)
+
+
+class OnlyReal(nn.Module):
+    def forward(self, x):
+        return {32: x}[x.shape[-1]]
+
+
 def refusals(world):
     def refused(words, module, data=None, precision="32-true", **options):
         data = regression() if data is None else data
@@ -218,6 +234,8 @@ def refusals(world):
 
     refused("'net' gives another result", Regressor(partial(Net, Gated)))
     refused("'net' gives another result", Regressor(partial(Net, Normalized)), precision="bf16-mixed")
+    refused("'net' gives another result", Regressor(partial(Net, Shifted)), precision="bf16-mixed")
+    refused("'net' cannot be compared .*KeyError", Regressor(partial(Net, OnlyReal)))
     refused("'net' fails when it is split", Regressor(partial(Net, partial(nn.LayerNorm, 64))))
     refused("'net' gets other gradients", Regressor(partial(Net, nn.PReLU)))
     refused("each on its own", Regressor(partial(Net, after=Centered)), chunks=2)

@@ -17,10 +17,11 @@ def shared_facts(trainer: Trainer) -> dict[str, Any]:
         ValueError: one is no mapping of names to JSON values, or the two contradict each other.
     """
     facts: dict[str, Any] = {}
-    for owner in (trainer.lightning_module, getattr(trainer, "datamodule", None)):
+    owners: list[Any] = [trainer.lightning_module, getattr(trainer, "datamodule", None)]
+    for owner in owners:
         if not hasattr(owner, "shared_facts"):
             continue
-        method, given = f"{type(owner).__name__}.shared_facts()", owner.shared_facts()  # type: ignore[union-attr]
+        method, given = f"{type(owner).__name__}.shared_facts()", owner.shared_facts()
         if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
             raise ValueError(f"{method} must return a mapping of names to JSON values")
         for name, value in given.items():
