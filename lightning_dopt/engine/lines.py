@@ -68,9 +68,12 @@ def _lines(tensor: Tensor) -> list[Tensor]:
     """Return views of the sample. They cross off the edges, where padding and inputs that are always zero tend to be."""
     if tensor.numel() <= WHOLE:
         return [tensor] if tensor.numel() else []
-    point = [length * 3 // 7 for length in tensor.shape]
-    along = [slice(None, None, 1 + length // _LONGEST) for length in tensor.shape]
-    return [tensor[(*point[:axis], along[axis], *point[axis + 1 :])] for axis in range(tensor.dim())]
+    lines = []
+    for axis, length in enumerate(tensor.shape):
+        index: list[int | slice] = [size * 3 // 7 for size in tensor.shape]
+        index[axis] = slice(None, None, 1 + length // _LONGEST)
+        lines.append(tensor[tuple(index)])
+    return lines
 
 
 def _places(view: Tensor) -> Tensor:

@@ -42,7 +42,10 @@ class PaddingRows:
                 )
         self._trained: dict[str, Tensor] = {}
         held = self._rows["gradients"] | self._rows["parameters"]
-        self._hooks = {n: engine.parameters[n].register_hook(partial(self._note, n, row)) for n, row in held.items()}
+        self._hooks = {
+            name: engine.parameters[name].register_hook(partial(self._note, name, row))  # type: ignore[no-untyped-call]
+            for name, row in held.items()
+        }
 
     def _drop(self, name: str) -> None:
         for rows in self._rows.values():

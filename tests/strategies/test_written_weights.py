@@ -173,6 +173,22 @@ def test_a_clamp_after_every_step_costs_no_uncompressed_round(ranks):
     assert clamped == plain
 
 
+class AlwaysRestarts(RestartsCode):
+    def on_train_batch_end(self, *_):
+        self.table.weight.data[1 + self.global_step] = 5.0 + self.global_rank
+
+
+def always_written(world, name):
+    module = AlwaysRestarts()
+    fit(world, dopt.ReplicaStrategy(STRATEGIES[name]().plan, evaluate="local"), module, 40)
+    return module.table.weight[12:20].unique().tolist()
+
+
+@pytest.mark.parametrize("name", ["rebase", "lerp"])
+def test_ranks_still_average_if_every_step_has_a_write(name, ranks):
+    assert ranks(always_written, 2, name) == [[5.5]] * 2
+
+
 def warned(world):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

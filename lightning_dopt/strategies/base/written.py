@@ -50,6 +50,10 @@ class WrittenWeights(Writes):
         self._after_backward = whole_steps and alone and all(map(updates_last, index.optimizers))
         self._in_step = self._told = False
 
+    def begin_again(self) -> None:
+        """Forget the weights, because a checkpoint has replaced them together with the engine's state."""
+        self._last, self.written = None, False
+
     # ------------------------------------------------------------------ a step
 
     def before_forward(self) -> None:

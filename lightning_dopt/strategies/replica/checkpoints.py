@@ -261,6 +261,8 @@ class ReplicaCheckpoints:
             self.resume.load_state(own["resume"], mine)
         if self._running:  # tuners save and restore in the middle of a fit
             self.restore_engine()
+            if s.driver is not None:
+                s.driver.writes.begin_again()
         return mine
 
     def _mean(self, main: Main) -> State:
