@@ -31,6 +31,8 @@ class Weights(LightningModule):
         super().__init__()
         torch.manual_seed(0)
         self.weights = nn.ParameterList(torch.randn(SHAPE) for _ in range(TENSORS))
+
+    def on_train_start(self) -> None:
         for weight in self.weights:
             weight.grad = torch.randn(SHAPE)
 
@@ -39,6 +41,9 @@ class Weights(LightningModule):
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         pass
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        assert self.weights[0].grad is not None
 
     def optimizer_zero_grad(self, *_: Any) -> None:
         pass
@@ -71,7 +76,7 @@ def _site(case: str, folder: str, name: str, peaks: Any) -> None:
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    before = _bytes("VmRSS")
+    before = _bytes("VmRSS") + sum(weight.nbytes for weight in module.weights)  # with the gradients
     trainer.fit(module, data, DataLoader(torch.zeros(1)) if saves else None)
     peaks.put((_bytes("VmHWM") - before) / sum(weight.nbytes for weight in module.weights))
 

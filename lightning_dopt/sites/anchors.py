@@ -75,6 +75,8 @@ class Anchor:
             if memory is not None:
                 memory.sent(own, state)
             square += _square(piece, own)
+            del values, own
+            piece.release()
         return messages, square
 
     def forget(self) -> None:
@@ -136,7 +138,7 @@ class Anchor:
 
 def _square(piece: Piece, values: Tensor) -> float:
     """Return the squared norm of parameters; buffers have other units, and count only if they are not finite."""
-    square = float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
+    square = sum(float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in values.split(1 << 18))
     return 0.0 if piece.fragment.buffers and math.isfinite(square) else square
 
 

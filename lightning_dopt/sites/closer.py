@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
-from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import anchors, closing, log, stopping
 from lightning_dopt.sites.client import DamagedError, each, now
 from lightning_dopt.sites.closing import Quorum, Timing
@@ -85,8 +84,8 @@ class Closer:
         self._late: list[str] = []
         self._earlier: Record | None = None
         self._checks: dict[tuple[str, int], asyncio.Future[Offer]] = {}
-        self._is_large = max(piece.nbytes for piece in self.pieces) > LARGEST / 2
-        self._downloads = asyncio.Semaphore(DOWNLOADS // 2 if self._is_large else DOWNLOADS)
+        is_large = max(piece.nbytes for piece in self.pieces) > LARGEST / 2
+        self._downloads = asyncio.Semaphore(DOWNLOADS // 2 if is_large else DOWNLOADS)
         self._decoding = asyncio.Lock()  # takes several times the memory of a piece
 
     async def record(self, uploaded: asyncio.Future[None]) -> Record:
@@ -246,8 +245,7 @@ class Closer:
                 message = messages[piece.number] = await self.member.message(offer, piece)
             async with self._decoding:
                 squares[piece.number] = await asyncio.to_thread(anchors.measured, piece.of(offer), message, offer.step)
-            if self._is_large:
-                release_freed_memory()
+            piece.release()
 
         await each(read, self.pieces, min(DOWNLOADS, len(self.pieces)))
         norm = math.sqrt(sum(squares[number] for number in sorted(squares)))

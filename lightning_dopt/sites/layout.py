@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._memory import release_freed_memory
 from lightning_dopt._random import key
 from lightning_dopt.combine.robust import Robust
 from lightning_dopt.compress import Identity, Int8
@@ -100,6 +101,11 @@ class Piece:
     def zeros(self) -> Tensor:
         """Return a vector for its elements."""
         return torch.zeros(self.stop - self.start, dtype=self.fragment.dtype, device="cpu")
+
+    def release(self) -> None:
+        """Return the memory that the work on a large piece has freed. Between messages it would stay with the process."""
+        if self._dense_bytes > LARGEST / 4:
+            release_freed_memory()
 
     def encode(self, values: Tensor, step: int, site: int, mean: bool = False) -> Tensor:
         """Return the message of the site with this number, or a mean, which is the same whoever computes it."""

@@ -10,7 +10,6 @@ from statistics import median
 import torch
 from torch import Tensor
 
-from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import anchors, closing, log, trees
 from lightning_dopt.sites.client import DamagedError, each
 from lightning_dopt.sites.closer import Member, Messages
@@ -39,6 +38,7 @@ class Result:
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
+        self._combining = asyncio.Lock()  # a decoded piece is many times as large as its message
         self._missing = {piece.number: piece for piece in self.pieces}
 
     async def collect(self) -> None:
@@ -61,16 +61,20 @@ class Result:
 
     async def apply(self, held: Mapping[Fragment, anchors.Anchor]) -> None:
         """Take the outer steps, and free :attr:`directions`."""
+
+        def step(fragment: Fragment) -> None:
+            held[fragment].step(self.directions.pop(fragment), self.record)
+            fragment.pieces[0].release()
+
         for fragment in list(self.directions):
-            await asyncio.to_thread(held[fragment].step, self.directions.pop(fragment), self.record)
+            await asyncio.to_thread(step, fragment)
 
     def _done(self, piece: Piece) -> None:
         """Free the messages of a piece, as the result takes memory only where it has been written."""
         del self._missing[piece.number]
         for known in self.messages.values():
             known.pop(piece.number, None)
-        if piece.nbytes > LARGEST / 4:
-            release_freed_memory()
+        piece.release()
 
     def _place(self, piece: Piece) -> Tensor:
         return self.directions[piece.fragment][piece.start : piece.stop]
@@ -86,10 +90,11 @@ class Result:
             found[index] = await self._message(counted[index], piece)
 
         await each(read, range(len(counted)), min(DOWNLOADS, len(counted)))
-        values = piece.zeros()  # a thread that outlives a cancelled call must not write to the result
-        await asyncio.to_thread(anchors.combine, piece, [(o, found[k]) for k, o in enumerate(counted)], values)
-        self._place(piece).copy_(values)
-        found.clear()
+        async with self._combining:
+            values = piece.zeros()  # a thread that outlives a cancelled call must not write to the result
+            await asyncio.to_thread(anchors.combine, piece, [(o, found.pop(k)) for k, o in enumerate(counted)], values)
+            self._place(piece).copy_(values)
+            del values
         self._done(piece)
 
     # ------------------------------------------------------------------ means

@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from lightning_dopt._memory import release_freed_memory
 from lightning_dopt.sites import log, snapshots, trees
 from lightning_dopt.sites.client import each, now
 from lightning_dopt.sites.closer import Closer, Messages
@@ -47,8 +46,6 @@ class Sender:
         if offer.samples:
             offer, messages[offer.site, offer.step] = await asyncio.to_thread(self._encode, offer, live)
         live.clear()
-        if self.member.layout.snapshot_bytes > snapshots.IN_MEMORY:
-            release_freed_memory()
         self.standing.offered(offer)
         pieces = messages.get((offer.site, offer.step), {})
         self.payload += sum(map(len, pieces.values()))
