@@ -138,7 +138,8 @@ class Anchor:
 
 def _square(piece: Piece, values: Tensor) -> float:
     """Return the squared norm of parameters; buffers have other units, and count only if they are not finite."""
-    square = sum(float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in values.split(1 << 18))
+    parts = torch.split(values, 1 << 18)  # each is converted to float64
+    square = sum([float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts], 0.0)
     return 0.0 if piece.fragment.buffers and math.isfinite(square) else square
 
 

@@ -296,6 +296,7 @@ class Site:
     async def sync(self) -> None:
         """Apply the round that is due, and begin the next. :attr:`step` jumps if the run has moved on."""
         self._tasks.raise_errors()
+        self.layout.fragments[0].pieces[0].release()  # the copies of a validation or a checkpoint
         self.spoiled = False
         if self._pending is not None and self.due:
             await self._apply()
