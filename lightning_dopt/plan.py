@@ -20,13 +20,14 @@ from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
+from lightning_dopt.ladder import codec_of
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.outer.stability import outer_bound, pairs_bound
 from lightning_dopt.schedules import Every, When
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.transport import Transport, is_plain, may_relay, sums
-from lightning_dopt.what import Parameters, What, what_of
+from lightning_dopt.what import Fragment, Parameters, What, what_of
 
 __all__ = ["OnNonfinite", "Plan", "Signal", "Sync", "check_partial", "is_exact"]
 
@@ -60,12 +61,17 @@ class Sync(Part):
             all messages to all ranks, ``"two_phase"`` averages chunks and compresses the mean a second time
             (:class:`~lightning_dopt.transport.TwoPhase`). ``"auto"`` chooses by message size and link speed, see
             :func:`~lightning_dopt.transport.choose`. Over other graphs, neighbors exchange messages.
+        isotropic: Whether each rank levels the singular values of every matrix of its change before it encodes it, see
+            :func:`~lightning_dopt.outer.newton_schulz.make_isotropic`. Needs ``signal="delta"``. Unlike the outer optimizer
+            :class:`~lightning_dopt.outer.Isotropic`, it keeps anchors equal on unlike hardware, and works on shards. Parameters
+            with masked gradients are sent as they are.
 
     Raises:
         ValueError: a combination that does not work; the message has the reason and an alternative.
     """
 
     _resolved_later = frozenset({"transport"})
+    isotropic: bool = False  # also for pickles without it
     _feedback_added = False
     """Whether :class:`Plan` has wrapped the codec in error feedback."""
 
@@ -80,6 +86,8 @@ class Sync(Part):
         outer: Outer | Callable[[list[Tensor]], Optimizer] | None = None,
         apply: Apply | None = None,
         transport: Transport = "auto",
+        *,
+        isotropic: bool = False,
         **earlier: Any,
     ) -> None:
         topology = of_sync(topology, **earlier)
@@ -90,6 +98,7 @@ class Sync(Part):
         self.combine = _typed("combine", combine if combine is not None else Mixing(), Combine)
         self.outer = None if outer is None else _outer(outer)
         self.apply = _typed("apply", apply if apply is not None else Blocking(), Apply)
+        self.isotropic = check_flag("Sync", "isotropic", isotropic)
         if signal is not None:
             check_choice("Sync", "signal", signal, ("value", "delta"))
         self.signal: Signal = signal if signal is not None else self._natural_signal()
@@ -99,7 +108,7 @@ class Sync(Part):
 
     def _natural_signal(self) -> Signal:
         over_mean = self.topology.agrees and not self.codec.codes_values
-        changes = self.outer is not None or not self.codec.exact or self.apply.at_next_send
+        changes = self.outer is not None or not self.codec.exact or self.apply.at_next_send or self.isotropic
         return "delta" if self.what.slot == "parameters" and over_mean and changes else "value"
 
     @property
@@ -141,6 +150,9 @@ class Plan(Part):
             Each steps its share of the anchor, and one more all-gather inside the site joins the shares. Results are the same.
         last_round: Whether training ends with one more round for the steps that have not been sent, after which all replicas
             take the anchor. The final model then costs the bytes of a round with its codec, instead of a mean in float32.
+        fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.ladder`. Needs the
+            two fragments and the codec of ``slow_link()``; each fragment is sent in two halves. The syncs run
+            as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.
@@ -149,6 +161,7 @@ class Plan(Part):
     state_dtype: StateDtype = "float32"  # also for pickles without them
     shard_outer: bool = False
     last_round: bool = False
+    fit_link: bool = False
 
     def __init__(
         self,
@@ -162,6 +175,7 @@ class Plan(Part):
         state_dtype: StateDtype = "float32",
         shard_outer: bool = False,
         last_round: bool = False,
+        fit_link: bool = False,
     ) -> None:
         self.corrections = [_typed("corrections", c, Correction, "Plan") for c in corrections]
         self.syncs = [_remembering(_typed("syncs", s, Sync, "Plan"), self.corrections) for s in syncs]
@@ -182,6 +196,8 @@ class Plan(Part):
         _check_storage(self)
         self.last_round = check_flag("Plan", "last_round", last_round)
         _check_last_round(self)
+        self.fit_link = check_flag("Plan", "fit_link", fit_link)
+        _check_fit_link(self)
         for correction in self.corrections:
             if correction.directs:
                 _check_directing(self.syncs, correction)
@@ -207,13 +223,23 @@ class Plan(Part):
         return self._with(checksum=checksum, on_nonfinite=on_nonfinite, compare_every=compare)
 
     def with_options(
-        self, *, state_dtype: StateDtype | None = None, shard_outer: bool | None = None, last_round: bool | None = None
+        self,
+        *,
+        state_dtype: StateDtype | None = None,
+        shard_outer: bool | None = None,
+        last_round: bool | None = None,
+        fit_link: bool | None = None,
     ) -> Plan:
         """Return the same plan with other options, as in ``plans.diloco().with_options(last_round=True)``.
 
         ``None`` keeps an option as it is.
         """
-        options = {"state_dtype": state_dtype, "shard_outer": shard_outer, "last_round": last_round}
+        options = {
+            "state_dtype": state_dtype,
+            "shard_outer": shard_outer,
+            "last_round": last_round,
+            "fit_link": fit_link,
+        }
         changes = {name: value for name, value in options.items() if value not in (None, getattr(self, name))}
         return self._with(**changes) if changes else self
 
@@ -348,6 +374,19 @@ def _check_last_round(plan: Plan) -> None:
         )
 
 
+def _check_fit_link(plan: Plan) -> None:
+    """Refuse ``fit_link`` for syncs that the ladder was not made for."""
+    if not plan.fit_link:
+        return
+    syncs = [sync for sync in plan if sync.what.slot != "gradients"]
+    shared = all(sync.signal == "delta" and sync.topology.complete and is_plain(sync.combine) for sync in syncs)
+    in_turns = all(isinstance(sync.what, Fragment) and sync.apply.delay and sync.codec == codec_of(4) for sync in syncs)
+    if not (len(syncs) == 2 and shared and in_turns and not plan.corrections):
+        raise ValueError(
+            "Plan(fit_link=True): needs two delayed fragments of changes with the codec of slow_link(), and no corrections"
+        )
+
+
 def _divides(sync: Sync) -> bool:
     """Return whether the ranks of a site take the same outer step, element by element."""
     in_sites = sync.topology.complete and (sync.topology.site_size or 1) > 1
@@ -392,6 +431,8 @@ def _check_sync(sync: Sync) -> None:
         raise ValueError(
             f"Sync(what={sync.what!r}, signal='delta'): only parameters have an anchor, use signal='value'"
         )
+    if sync.isotropic and sync.signal != "delta":
+        raise ValueError("Sync(isotropic=True, signal='value'): levels changes of parameters only, use signal='delta'")
     if slot == "tracker" and sync.apply != Blocking():
         raise ValueError(
             f"Sync(what='tracker', apply={sync.apply!r}): the tracker is needed in the same step, use Blocking()"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -122,14 +123,12 @@ def buckets(lane: Lane, nbytes: float, first_bytes: float = FIRST_BUCKET) -> lis
         if (full or tail) and field.offset > start:
             cuts.append(field.offset)
             start = field.offset
-    bounds = zip(cuts, [*cuts[1:], lane.numel], strict=True)
-    return [
-        Lane(
-            lane.live[a:b],
-            [Field(f.name, f.offset - a, f.shape) for f in lane.fields if a <= f.offset < b or a == f.offset == b],
-        )
-        for a, b in bounds
-    ]
+    offsets = [field.offset for field in lane.fields]
+    found = []
+    for a, b in zip(cuts, [*cuts[1:], lane.numel], strict=True):
+        inside = lane.fields[bisect_left(offsets, a) : bisect_left(offsets, max(b, a + 1))]
+        found.append(Lane(lane.live[a:b], [Field(f.name, f.offset - a, f.shape) for f in inside]))
+    return found
 
 
 def tracker_lane(lane: Lane) -> Lane:

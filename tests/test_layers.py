@@ -12,7 +12,7 @@ PACKAGE = Path(lightning_dopt.__file__).parent
 LAYERS = """
 _command _checks _docstrings _names _patch _part _identity _earlier _random _probe _later _memory _units limits files tools
 binary comm topology schedules what layouts slots pace compress optim outer apply combine transport
-corrections plan plans
+ladder corrections plan plans
 engine simulate forecast planner audit measures
 lowrank asynchronous pipeline local_learning sharded bilevel elastic sites federated zeroth_order sequence split experts inference
 messages

@@ -46,11 +46,18 @@ PAUSE = 0.11
 """Seconds that a paced step waits by default; the optimizer and a few tokens take the rest."""
 
 
-def _two_bits(sync_every: int, **outer: Any) -> dopt.SlowLinkStrategy:
+def _two_bits(sync_every: int, outer_lr: float = 0.7, **outer: Any) -> dopt.SlowLinkStrategy:
     """Eight fragments, each with an eighth of the round to travel."""
     codec = dopt.ErrorFeedback(Sign(bits=2))
     return dopt.SlowLinkStrategy(
-        sync_every, fragments=8, overlap=sync_every // 8, codec=codec, evaluate="anchor", last_round=True, **outer
+        sync_every,
+        fragments=8,
+        overlap=sync_every // 8,
+        codec=codec,
+        evaluate="anchor",
+        last_round=True,
+        outer_lr=outer_lr,
+        **outer,
     )
 
 
@@ -63,12 +70,14 @@ def _sparse() -> dopt.SlowLinkStrategy:
 
 STRATEGIES: dict[str, Callable[[], Any]] = {
     "alone": lambda: dopt.ReplicaStrategy(evaluate="local"),
-    "last_round": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor", last_round=True),
+    "last_round": lambda: dopt.SlowLinkStrategy(
+        ROUND, overlap=ROUND - 1, outer_lr=0.7, evaluate="anchor", last_round=True
+    ),
     "two_bits": partial(_two_bits, 48),
     "two_bits_plain": partial(_two_bits, 40, outer_lr=1.5, outer_momentum=0.0),
     "two_bits_32": partial(_two_bits, 32),
     "sparse": _sparse,
-    "final_mean": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, evaluate="anchor"),
+    "final_mean": lambda: dopt.SlowLinkStrategy(ROUND, overlap=ROUND - 1, outer_lr=0.7, evaluate="anchor"),
     "ddp": lambda: "ddp",
 }
 METHODS = (*STRATEGIES, "torchft")

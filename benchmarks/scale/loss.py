@@ -10,7 +10,7 @@ from lightning_dopt import Int8, TopK, plans
 
 STEPS, SEEDS = 150, 1
 METHODS = {
-    "slow_link": (plans.slow_link(), plans.slow_link().with_options(state_dtype="bfloat16")),
+    "slow_link": (plans.slow_link(outer_lr=0.7), plans.slow_link(outer_lr=0.7).with_options(state_dtype="bfloat16")),
     "sparseloco": (plans.sparseloco(10), plans.sparseloco(10).with_options(state_dtype="bfloat16")),
     "top_k": (plans.compressed_ddp(TopK(0.01)), plans.compressed_ddp(TopK(0.01)).with_options(state_dtype="bfloat16")),
     "sites": (

@@ -20,7 +20,8 @@ NAMES = {
     "diloco": "DiLoCo",
     "diloco_int8": "DiLoCo, `Int8`",
     "diloco_int8_bf16": "DiLoCo, `Int8`, state in bfloat16",
-    "streaming": "`slow_link`",
+    "streaming": "streaming DiLoCo, four bits",
+    "slow_link": "`slow_link`",
     "sparseloco": "SparseLoCo",
     "isoloco": "IsoLoCo",
     "drive": "DRIVE",
@@ -40,7 +41,7 @@ RUNS = {
     "torchft": "torchft's DiLoCo",
 }
 OPTIONS = {
-    "slow_link": ("`slow_link()`", '`state_dtype="bfloat16"`'),
+    "slow_link": ("streaming DiLoCo, four bits", '`state_dtype="bfloat16"`'),
     "sparseloco": ("`sparseloco(10)`", '`state_dtype="bfloat16"`'),
     "top_k": ("`compressed_ddp(TopK(0.01))`", '`state_dtype="bfloat16"`'),
     "sites": ("`diloco(10, codec=Int8(), within=2)`", "`shard_outer=True`"),

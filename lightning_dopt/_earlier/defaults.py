@@ -16,7 +16,20 @@ T = TypeVar("T")
 
 def of_format(version: int, value: T) -> T:
     """Return a component with the defaults of the release that wrote a format; the same object if none has changed."""
+    value = _of_format_3(value) if version <= 3 else value
     return _of_format_0(value) if version == 0 else value
+
+
+def _of_format_3(plan: Any) -> Any:
+    """``slow_link`` had the rule that its options ``outer_lr`` and ``outer_momentum`` select. No other method is isotropic."""
+    if not (isinstance(plan, resolve("plan:Plan")) and any(sync.isotropic for sync in plan)):
+        return plan
+    earlier = copy.copy(plan)
+    earlier.syncs, earlier.fit_link = [copy.copy(sync) for sync in plan], False
+    for sync in (sync for sync in earlier if sync.isotropic):
+        sync.isotropic, sync.outer, sync.apply = False, resolve("outer:SGD")(0.7, 0.5, True), copy.copy(sync.apply)
+        sync.apply.merge = resolve("apply:Lerp")(0.5)
+    return earlier
 
 
 def _of_format_0(value: Any) -> Any:
@@ -60,8 +73,9 @@ def as_begun(stored: Any, version: int, component: T) -> T | None:
 
 
 def is_text_of(text: str, plan: Part) -> bool:
-    """Return whether the text of a plan, in any format, describes this plan or what the same call made in format 0."""
-    return any(as_begun(stored, 0, plan) is not None for stored in (parsed(text), formats.plan_of_format_0(text)))
+    """Return whether the text of a plan, in any format, describes this plan or what the same call made in an earlier one."""
+    readings = (parsed(text), formats.plan_of_format_0(text))
+    return any(as_begun(stored, version, plan) is not None for stored in readings for version in (0, 3))
 
 
 def say_continues(begun: object, new: object) -> None:

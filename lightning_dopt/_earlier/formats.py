@@ -1,7 +1,7 @@
 """The format of stored states, and the chain of migrations from each earlier format to the present one.
 
 Format 0 is that of a74730a, 1 that of 0f58a2f, 2 that of 0.1.0. States have an entry ``format`` from 2 on.
-From 3 on, the file of a rank may refer to tensors in other files of its save.
+From 3 on, the file of a rank may refer to tensors in other files of its save. From 4 on, ``slow_link`` has its isotropic rule.
 To change a state, raise :data:`FORMAT`, and add a step to :data:`_STEPS`.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 from lightning_dopt._earlier import table
 from lightning_dopt._identity import identity, parsed
 
-FORMAT = 3
+FORMAT = 4
 
 State = dict[str, Any]
 
@@ -154,6 +154,7 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
         "privacy": _privacy_1,
         "push": partial(_texts_as_data, ("codec",)),
     },
+    {},
     {},
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""

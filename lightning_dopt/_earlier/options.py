@@ -31,6 +31,15 @@ def of_sync(topology: Any, **earlier: Any) -> Any:
     return peers
 
 
+def of_slow_link(**earlier: Any) -> tuple[float, float] | None:
+    """Return the outer learning rate and momentum of a call of ``slow_link`` that gives one of them, and so asks for their rule."""
+    lr, momentum = earlier.pop("outer_lr", _ABSENT), earlier.pop("outer_momentum", _ABSENT)
+    _refuse_unknown("slow_link", earlier.keys())
+    if lr is None and momentum is None:
+        return None
+    return 0.7 if lr is None else lr, 0.5 if momentum is None else momentum
+
+
 def of_exact(correction: Part, **earlier: Any) -> None:
     """Give ``ExactDiffusion`` or ``Extra`` its options."""
     keep(correction, "kappa", earlier.pop("kappa", _ABSENT))

@@ -120,7 +120,7 @@ def grouped(made: Callable[..., object], group: str, arguments: Sequence[str]) -
     """Move the options of a method or topology to their group: ``--OPTION`` becomes ``--GROUP.OPTION``."""
     own = set(inspect.signature(made).parameters)
     if "earlier" in own:
-        own |= set(OPTIONS)
+        own |= {*OPTIONS, "outer_lr", "outer_momentum"}
     words = names.options(arguments)
     return [
         f"--{group}.{word[2:]}"

@@ -66,14 +66,16 @@ def comparison(asked: Request) -> str:
     if formula is not None:
         of_every = closed_form(plain, n, model.shapes, link, seconds)
         assert of_every is not None
-        return "\n".join([head, "", *_by_formula(asked.name, steps, formula, of_every)])
+        return "\n".join([head, "", *_by_formula(asked.name, steps, formula, of_every, _alone(n, steps, seconds))])
     every = forecast(plain, n, model.shapes, steps, link, seconds, model.buffers)
     rate = None if lr is None else lambda t: 0.5 * lr * (1.0 + math.cos(math.pi * t / steps))
     validate_every = asked.given.get("validate_every", 0)
     mine = forecast(
         asked.plan, n, model.shapes, steps, link, seconds, model.buffers, lr=rate, validate_every=validate_every
     )
-    lines = [head, "", *_table(asked.name, mine, every)]
+    lines = [head, "", *_table(asked.name, mine, every), *_alone(n, steps, seconds)]
+    if mine.rung is not None:
+        lines += ["", f"{asked.name} ends with {mine.rung}"]
     formula = closed_form(asked.plan, n, model.shapes, link, seconds) if not model.buffers and lr is None else None
     if formula is not None:
         costs = f"{as_bytes(formula.bytes_per_step)} and {as_seconds(formula.seconds_per_step)} per step"
@@ -122,11 +124,21 @@ def _table(name: str, mine: Forecast, every: Forecast) -> list[str]:
     return _aligned(rows)
 
 
+def _alone(n: int, steps: int, seconds: float | list[float]) -> list[str]:
+    """Return the row of the fastest rank, if it accumulates the batches of all and so has the gradients of the all-reduce."""
+    fastest = seconds if isinstance(seconds, float) else min(seconds)
+    return (
+        [f"{'one machine alone':<20}{as_seconds(n * steps * fastest):>16}   with the batches of all"]
+        if n > 1 and fastest
+        else []
+    )
+
+
 def _aligned(rows: list[tuple[str, list[str]]]) -> list[str]:
     return [f"{label:<20}{a:>16}{b:>24}" for label, (a, b) in rows]
 
 
-def _by_formula(name: str, steps: int, mine: ClosedForm, every: ClosedForm) -> list[str]:
+def _by_formula(name: str, steps: int, mine: ClosedForm, every: ClosedForm, alone: list[str]) -> list[str]:
     both = (mine, every)
     rows = [
         ("", [name, "all-reduce every step"]),
@@ -135,7 +147,7 @@ def _by_formula(name: str, steps: int, mine: ClosedForm, every: ClosedForm) -> l
         ("time", [as_seconds(steps * cost.seconds_per_step) for cost in both]),
         ("  per step", [as_seconds(cost.seconds_per_step) for cost in both]),
     ]
-    lines = [*_aligned(rows), "", LEFT_OUT]
+    lines = [*_aligned(rows), *alone, "", LEFT_OUT]
     if not mine.bytes_per_step:
         return lines
     faster = f", {every.seconds_per_step / mine.seconds_per_step:.4g} times as fast" if mine.seconds_per_step else ""

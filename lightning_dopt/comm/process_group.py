@@ -276,8 +276,14 @@ class ProcessGroupWorld(PointToPoint):
     ) -> Pending:
         done = self.clock.post(0.0 if self.fast else seconds) if self.clock is not None else 0.0
         pending = _Work(self, [], result, label, peers, done, keep)
+        travel = self.travel_of(label)
         try:
-            pending.works = self.ledger.waits.timed(start(), pending.step, label, ranks)
+            works = start()
+            if travel is not None and self.clock is not None:
+                travel.modelled += seconds
+            elif travel is not None and works:
+                works = travel.watch(works, dist.get_backend(self.group) == "gloo")
+            pending.works = self.ledger.waits.timed(works, pending.step, label, ranks)
         except (RuntimeError, dist.DistError) as error:
             raise self.sync_error(label, pending.step, peers, 0.0, error) from error
         return pending

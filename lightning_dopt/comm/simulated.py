@@ -57,6 +57,8 @@ class _SimulatedPending(Pending):
             waited_for = [j for j in self.sources or posted if j in posted]
             seconds = self.seconds if world.network.equal_links else max(operation.seconds[j] for j in waited_for)
             world.clock.wait(max(posted[j] for j in waited_for) + seconds)
+            if (travel := world.travel_of(self.label)) is not None:
+                travel.modelled += seconds
         operation.waited += 1
         if operation.waited == len(operation.inputs):
             del world.network.operations[self.index]

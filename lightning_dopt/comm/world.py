@@ -13,6 +13,7 @@ from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, LinkClock
 from lightning_dopt.comm.links import Links
+from lightning_dopt.comm.travel import Travel
 
 T = TypeVar("T")
 
@@ -67,6 +68,8 @@ class World(ABC):
     """Whether training continues with the weights of this rank after a round has failed."""
     leave_out: LeaveOut | None = None
     """Timing of rounds that end without the slowest ranks; ``None``: all ranks wait for all."""
+    travel: Travel | None = None
+    """Times the messages of some syncs, in this world and its parts."""
     _step = 0
 
     def __init__(self, rank: int, size: int, clock: LinkClock | None = None, links: Links | None = None) -> None:
@@ -91,6 +94,11 @@ class World(ABC):
     @step.setter
     def step(self, step: int) -> None:
         self._step = step
+
+    def travel_of(self, label: str) -> Travel | None:
+        """Return what times the operations with this label, if anything does."""
+        travel = (self.whole or self).travel
+        return travel if travel is not None and label in travel.labels else None
 
     def part(self, rows: Sequence[Sequence[int]], fast: bool = False) -> World:
         """Return a world with only the ranks in this rank's row. It shares counters, clock and step with this one.

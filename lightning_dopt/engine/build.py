@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -36,6 +37,8 @@ class Builder:
         buffers: The module's buffers.
         offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
         prefix: Put before the labels of the syncs.
+        halves: Whether each sync of parameters gets two runners, with half of its tensors each.
+        normalized: Whether the inner optimizers normalize gradients.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -57,10 +60,12 @@ class Builder:
         buffers: FlatBuffers,
         offload: bool,
         prefix: str,
+        halves: bool = False,
+        normalized: bool = False,
     ) -> None:
         self.plan, self.world, self.flat, self.context = plan, world, flat, context
         self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
-        self.prefix = prefix
+        self.prefix, self.halves, self.normalized = prefix, halves, normalized
         self.storage = Storage(offload, None if plan.state_dtype == "float32" else getattr(torch, plan.state_dtype))
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
@@ -77,6 +82,12 @@ class Builder:
                 runner = self._gradients(index, sync, label, group)
                 if runner is not None:
                     runners.append(runner)
+        elif slot == "parameters" and self.halves:
+            pairs = [_halves(lane) for lane in self.flat.select(selected(sync, self.context.parameters))]
+            for k, letter in enumerate("ab"):
+                self.runners.append(
+                    self._runner(index, sync, label + letter, [pair[k] for pair in pairs if pair[k].fields])
+                )
         elif slot == "parameters":
             self.runners.append(self._parameters(index, sync, label))
         elif slot == "tracker":
@@ -107,10 +118,24 @@ class Builder:
         self, sync: Sync, label: str, lanes: list[Lane], channels: list[Channel], corrections: list[BoundCorrection]
     ) -> SyncRunner:
         runners = [
-            self.lane_class(sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync))
+            self.lane_class(
+                sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync), self.normalized
+            )
             for lane, channel in zip(lanes, channels, strict=True)
         ]
         return SyncRunner(sync, label, runners)
+
+    def replace_sync(self, runner: SyncRunner, sync: Sync) -> None:
+        """Let a runner continue with another sync, see :meth:`LaneRunner.replace_sync`. Anchors and residuals stay."""
+        for lane in runner.lanes:
+            channel = old = lane.channel
+            if sync.codec != lane.sync.codec:
+                checksum = self.plan.checksum
+                channel = make_channel(
+                    sync, lane.lane, self.world, old.seed, old.label, 1.0, checksum, shared_memory=True
+                )
+            lane.replace_sync(sync, channel)
+        runner.sync = sync
 
     def _site(self, sync: Sync) -> World | None:
         """The ranks that divide the state of a sync's outer optimizer among them."""
@@ -185,6 +210,14 @@ class Builder:
         plain = self._joined(sync, runner.label, lanes, channels, [])
         plain.packed = runner.packed
         return plain
+
+
+def _halves(lane: Lane) -> tuple[Lane, Lane]:
+    """Split a lane between the two tensors that are nearest to its middle; with one tensor the second half is empty."""
+    count = min(range(1, len(lane.fields)), key=lambda k: abs(2 * lane.fields[k].offset - lane.numel), default=1)
+    cut = sum(field.numel for field in lane.fields[:count])
+    second = [replace(field, offset=field.offset - cut) for field in lane.fields[count:]]
+    return Lane(lane.live[:cut], lane.fields[:count]), Lane(lane.live[cut:], second)
 
 
 def selected(sync: Sync, parameters: Mapping[str, Tensor]) -> list[str]:

@@ -43,6 +43,9 @@ class Channel:
     by_neighbor: bool = False
     """Whether the memory keeps copies for each neighbor."""
 
+    fast_hops: int = 0
+    """How many of the first :attr:`hops`, and of the last, stay inside a site."""
+
     phase: int | None = None
     """Index of the compressor, if a correction decides when it changes; else it follows from the rounds."""
 
@@ -156,6 +159,11 @@ class Channel:
         elif self.transport == "all_reduce":
             legs = max((piece.codec.sums_per_message for piece in self.encoder.packing.pieces), default=1)
         return self.exchanges * legs
+
+    @property
+    def slow_hops(self) -> int:
+        """How many of these cross the links between sites."""
+        return self.hops - 2 * self.fast_hops
 
     # ------------------------------------------------------------------ memory
 

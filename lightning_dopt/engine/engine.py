@@ -27,6 +27,7 @@ from lightning_dopt.engine.excess import warn_of_excess
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.inner import InnerOptimizers, Shards
 from lightning_dopt.engine.late import check_late
+from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.mean import MeanReplica
@@ -35,6 +36,7 @@ from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.outer.optimizers import normalizes
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane
 
@@ -89,6 +91,7 @@ class Engine(EngineState):
     builder_class: type[Builder] = Builder
     checks_class: type[ParameterChecks] = ParameterChecks
     due_class: type[Due] = Due
+    fitter_class: type[LinkFitter] = LinkFitter
     half_class: type[GradientHalf] = GradientHalf
     shares_start = True
     """Whether the first :meth:`before_step` gives all ranks the weights of rank 0, where the plan would keep them apart."""
@@ -133,6 +136,7 @@ class Engine(EngineState):
             world.rank, world.size, self.flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, norm
         )
         self.buffers = FlatBuffers(buffers or {})
+        self._normalized = normalizes(optimizers)
         self._given, self._defaults = plan, FORMAT
         self._setting = (context, sync_buffers, offload, f"{name}/" if name else "")
         self._assemble(plan)
@@ -145,8 +149,19 @@ class Engine(EngineState):
         self.corrections = [c.bind(context) for c in plan.corrections]
         if any(c.directs for c in plan.corrections):
             self.inner.follow(self.corrections)
+        fits = plan.fit_link and self._may_fit_link
         build = self.builder_class(
-            plan, world, self.flat, context, self.corrections, self.groups, self.buffers, offload, prefix
+            plan,
+            world,
+            self.flat,
+            context,
+            self.corrections,
+            self.groups,
+            self.buffers,
+            offload,
+            prefix,
+            fits,
+            self._normalized,
         )
         self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
         self.positions = build.positions
@@ -165,8 +180,18 @@ class Engine(EngineState):
         self._buffers_first = plan.overlaps and world.leave_out is None
         """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
         self.masks = MaskedGradients(plan, self.parameters, world.size)
+        self.masked = self.masks.names
+        for lane in (lane for runner in self.runners for lane in runner.lanes):
+            lane.masked = self.masked
+        self.fitter = self.fitter_class(build, self.masked) if fits else None
         self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()
+
+    @property
+    def _may_fit_link(self) -> bool:
+        """Whether all ranks of the run take every turn together. Engines with a name hold a part of a replica, and would not."""
+        world, named = self.world, bool(self._setting[-1])
+        return world.size > 1 and world.links is None and world.leave_out is None and not (world.continues or named)
 
     def _replace_plan(self, plan: Plan) -> None:
         self.close()
@@ -382,6 +407,8 @@ class Engine(EngineState):
         """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
         self.half.close()
         self.masks.close()
+        if self.fitter is not None:
+            self.fitter.close()
         self.inner.close()
 
     @on_lanes
@@ -413,9 +440,12 @@ class Engine(EngineState):
         if self.plan.compare_every and step % self.plan.compare_every == 0 and self.world.size > 1:
             yield from self._compare(step)
         yield from self.schedule.measure(step)
+        kept = self.zero_rates.keep()
+        fitter = self.fitter if self.fitter is not None and step == self.fitter.next_step else None
+        if fitter is not None:
+            yield from fitter.before_send(step)
         if self._buffers_first:
             yield from self._average_buffers(step)
-        kept = self.zero_rates.keep()
         for runner in self.runners:
             yield from self._rounds.tick(runner, step)
             if any(c.rechosen() for c in self.corrections):
@@ -423,13 +453,18 @@ class Engine(EngineState):
                     if other.sync.what.slot in ("parameters", "gradients"):
                         other.renew()
         self.zero_rates.restore(kept)
+        if fitter is not None:
+            fitter.after_send(step)
         if not self._buffers_first:
             yield from self._average_buffers(step)
         self.world.end_round()
 
     def _average_buffers(self, step: int) -> Comm[None]:
         host = self._buffer_host
-        if self.buffer_runner is not None and host is not None and self.schedule.due(host, step):
+        if self.buffer_runner is None or host is None:
+            return
+        fitter = self.fitter if host.what.slot == "parameters" else None
+        if self.schedule.due(host, step) if fitter is None else fitter.averages_buffers(step):
             yield from self._rounds.average_buffers(self.buffer_runner, step)
 
     def _compare(self, step: int) -> Comm[None]:
@@ -467,6 +502,8 @@ class Engine(EngineState):
         _later.flush()
         self.world.step = self.step
         self.flat.reclaim()
+        if self.fitter is not None:
+            yield from self.fitter.land()
         kept = self.zero_rates.keep()
         for runner in self.runners:
             if self.plan.last_round and runner.sync.what.slot == "parameters":
@@ -514,6 +551,8 @@ class Engine(EngineState):
         self.schedule.begin_rounds(self.step, only_by_size=True)  # a result may change the size of the next message
         for runner in self.runners:
             yield from runner.land()
+        if self.fitter is not None:
+            yield from self.fitter.land()
 
     def channels(self, label: str) -> list[Channel]:
         """The channels of a sync, one for each of its messages (buckets of gradients, tensors of different types).

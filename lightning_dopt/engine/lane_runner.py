@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.storage import Storage, parts
+from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
 from lightning_dopt.transport import is_plain
@@ -34,7 +35,11 @@ class LaneRunner:
         lr: The learning rate of a parameter by name, for memories in units of steps.
         storage: How anchor, outer optimizer and the codec's memory are kept.
         site: The ranks that divide the state of the outer optimizer among them, if any.
+        normalized: Whether the inner optimizers normalize gradients.
     """
+
+    masked: Collection[str] = ()
+    """Names of parameters with masked gradients: an isotropic change would move their masked elements."""
 
     def __init__(
         self,
@@ -45,6 +50,7 @@ class LaneRunner:
         lr: Callable[[str], float] | None = None,
         storage: Storage = Storage(),  # noqa: B008
         site: World | None = None,
+        normalized: bool = False,
     ) -> None:
         self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
         channel.stow(storage)
@@ -68,7 +74,15 @@ class LaneRunner:
             self.anchor = kept
         if sync.outer is not None:
             assert self.anchor is not None
-            self.outer = OuterStep(sync.outer, lane, self.anchor, storage, site, channel.label)
+            replicas = channel.world.size // (sync.topology.site_size or 1)
+            outer = sync.outer.for_replicas(replicas) if normalized and not channel.world.continues else sync.outer
+            self.outer = OuterStep(outer, lane, self.anchor, storage, site, channel.label)
+
+    def replace_sync(self, sync: Sync, channel: Channel) -> None:
+        """Continue with another schedule, delay or compressor. Nothing may be in flight."""
+        self.channel.join()
+        channel.state.memory, channel.state.works_in = self.channel.state.memory, self.channel.state.works_in
+        self.sync, self.channel = sync, channel
 
     @property
     def optimizer(self) -> torch.optim.Optimizer | None:
@@ -139,6 +153,8 @@ class LaneRunner:
         live, channel = self.lane.live, self.channel
         buffers: list[Tensor] = []
         message, sent = self._message(buffers), None
+        if self.sync.isotropic:
+            make_isotropic(field.of(message) for field in self.lane.fields if field.name not in self.masked)
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
         if self.copies_live:
@@ -276,13 +292,15 @@ class LaneRunner:
         return bool(self.flights) and step >= self.flights[0].step + self.sync.apply.delay
 
     def _hops_by(self, flight: Flight, step: int) -> int:
-        """How many waits of a message are to be over at ``step``: they are spread evenly over its time.
+        """How many waits of a message are to be over at ``step``: those for slow links are spread evenly over its time.
 
         The steps are known from the plan alone, so that all ranks start all messages in the same order.
         """
         apply = self.sync.apply
         span = (self.sync.when.period or 0) if apply.at_next_send else apply.delay
-        return min(flight.hops - 1, (step - flight.step) * flight.hops // span) if span else 0
+        fast = self.channel.fast_hops
+        slow = flight.hops - 2 * fast
+        return fast + min(slow - 1, (step - flight.step) * slow // span) if span else 0
 
     def hop_due(self, step: int) -> bool:
         """Whether a message in flight has more than one wait, and one before its last belongs to ``step``."""

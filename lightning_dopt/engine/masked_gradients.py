@@ -48,6 +48,8 @@ class MaskedGradients:
         self._spreaders: dict[int, Part | None] = {}
         self._until_step = not plan.corrections and all(sync.what.slot != "gradients" for sync in plan)
         """Whether only the user changes gradients between backward and the end of the step."""
+        self.names: set[str] = set()
+        """The parameters that were found masked, under syncs that can spare them."""
         self._after_backward: dict[str, Tensor] = {}
         self._undo: list[Callable[[], None]] = []
         self._watch()
@@ -106,7 +108,7 @@ class MaskedGradients:
             raise ValueError(problem)
 
     def _warn(self, step: int, name: str, masked: list[float]) -> None:
-        if masked[0] and not self._warned and (problem := self._problem(name)) is not None:
+        if masked[0] and (problem := self._problem(name)) is not None and not self._warned:
             self._warned = True
             warnings.warn(f"step {step}: {problem}", stacklevel=1)
 
@@ -116,6 +118,8 @@ class MaskedGradients:
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
         if component is None:
+            if sync.isotropic or self.plan.fit_link:
+                self.names.add(name)
             return None
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""
         return (

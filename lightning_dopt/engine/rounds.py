@@ -64,6 +64,8 @@ class Rounds:
         self.send(runner, step)
         if apply.delay == 0:
             yield from runner.apply(step)
+        for lane in runner.lanes if apply.delay else ():
+            yield from lane.advance(step)  # the mean inside a site, so that the slow link has the whole delay
         if drifts and at_once:
             yield from self.drift.anchors(runner, step)
 

@@ -55,6 +55,8 @@ class SiteChannel(Channel):
         between: Carries this rank's share to the ranks that have the same place in other sites.
     """
 
+    fast_hops = 1
+
     def __init__(
         self, sync: Sync, lane: Lane, world: World, seed: int, label: str, inside: World, between: Channel
     ) -> None:

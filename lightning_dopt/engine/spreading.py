@@ -24,7 +24,7 @@ class KeepsZeros(Protocol):
 
 def may_spread(sync: Sync) -> bool:
     """Whether :func:`spreader` can find something in a sync; it costs nothing to ask."""
-    return not sync.codec.exact or (sync.outer is not None and not sync.outer.sharded)
+    return sync.isotropic or not sync.codec.exact or (sync.outer is not None and not sync.outer.sharded)
 
 
 def spreader(plan: Plan, sync: Sync, size: int) -> Part | None:

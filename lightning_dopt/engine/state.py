@@ -14,6 +14,7 @@ from lightning_dopt.engine import resolved
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
+from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.plan import Plan
@@ -34,6 +35,8 @@ class EngineState:
         schedule: Knows which syncs belong to a step.
         half: What happens between backward and the optimizer's update.
         zero_rates: Holds parameters with a learning rate of zero.
+        masked: Names of parameters with masked gradients.
+        fitter: Fits rounds and bits to the link; ``None`` if the syncs run as the plan has them.
     """
 
     plan: Plan
@@ -47,6 +50,8 @@ class EngineState:
     schedule: Due
     half: GradientHalf
     zero_rates: ZeroRates
+    masked: set[str]
+    fitter: LinkFitter | None
     _begun: bool
     _given: Plan
     """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
@@ -84,6 +89,8 @@ class EngineState:
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
             "late": self._late_state(),
             **({"zero_rates": sorted(self.zero_rates.names)} if self.zero_rates.names else {}),
+            **({"masked": sorted(self.masked)} if self.masked else {}),
+            **({"fitter": self.fitter.state_dict()} if self.fitter is not None else {}),
         }
 
     def _late_state(self) -> dict[str, Any] | None:
@@ -99,6 +106,7 @@ class EngineState:
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
             "rounds": {r.label: r.rounds for r in self.all_runners},
+            **({"rung": self.fitter.ladder.index} if self.fitter is not None else {}),
         }
 
     def load_schedules(self, state: dict[str, Any]) -> None:
@@ -107,6 +115,8 @@ class EngineState:
         self._continue_with(defaults.of_format(version, self._given), version)
         self.step = int(state["step"])
         self._load_ends(state["ends"])
+        if self.fitter is not None:
+            self.fitter.restart(self.step, state.get("rung", 0))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
             runner.stale = runner.refers and runner.sync.when.begins > self.step
@@ -125,6 +135,14 @@ class EngineState:
             raise ValueError(
                 f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
             )
+        if ("fitter" in state) != (self.fitter is not None):
+            raise ValueError(
+                "Plan(fit_link=True): only one of the checkpoint and this run can fit the link; resume with the same "
+                "on_lost_peer, patience and leave_out"
+            )
+        if self.fitter is not None:
+            self.fitter.load_state_dict(state["fitter"])
+        self.masked.update(state.get("masked", ()))
         resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
         self.step, self._begun = int(state["step"]), bool(state["begun"])
         self._load_ends(state["ends"])

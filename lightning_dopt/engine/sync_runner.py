@@ -32,7 +32,7 @@ class SyncRunner:
     def refers(self) -> bool:
         """Whether the result of a round depends on the anchor: an exact mean of changes is a plain average."""
         anchored = any(lane.anchor is not None for lane in self.lanes)
-        return anchored and (self.sync.outer is not None or not self.sync.codec.exact)
+        return anchored and (self.sync.outer is not None or self.sync.isotropic or not self.sync.codec.exact)
 
     @property
     def remembers(self) -> bool:

@@ -12,6 +12,7 @@ from itertools import zip_longest
 import torch
 from torch import Tensor
 
+from lightning_dopt.apply import Delay
 from lightning_dopt.combine import Combine
 from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes
 from lightning_dopt.comm.link import Link, one_per_rank, slowest
@@ -19,10 +20,13 @@ from lightning_dopt.compress.base import Codec, Shape
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.forecast.cost import Shapes
+from lightning_dopt.ladder import BITS, FRAGMENTS, RUNGS, Rung, Sample, codec_of, excess
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.schedules import Every
 from lightning_dopt.slots import FlatTensors, buckets
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.transport import TwoPhase, choose, sums
+from lightning_dopt.what import Fragment
 
 _ROUNDS = 64
 """Rounds in which a changing graph must keep its degree."""
@@ -65,6 +69,9 @@ def closed_form(
     if not all(sync.topology.is_mean(n) for sync in plan) and any(each != links[0] for each in links):
         return None
     step = float(step_seconds) if isinstance(step_seconds, (int, float)) else max(step_seconds)
+    if plan.fit_link and n > 1:
+        rung = settled(plan, n, shapes, common, step)
+        return None if rung is None else closed_form(_on_rung(plan, rung), n, shapes, link, step_seconds)
     nbytes, waiting, busy = torch.zeros(1, dtype=torch.float64), 0.0, 0.0
     for sync in plan:
         rate = sync.when.rate
@@ -80,6 +87,42 @@ def closed_form(
             waiting += rate * max(0.0, span - (end - start) * step)
         busy += rate * sum(phases)
     return ClosedForm(nbytes.max().item(), max(step + waiting, busy))
+
+
+def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float, encoding: float = 0.0) -> Rung | None:
+    """Return the best rung that fits a plan with ``fit_link`` behind a steady link; ``None`` where there is no simple formula.
+
+    Args:
+        plan: The plan.
+        n: World size.
+        shapes: Shape of each trainable parameter by name.
+        link: Speed of the slowest link.
+        step_seconds: Seconds of one inner step; with 0 nothing is measured, and the first rung stays.
+        encoding: Seconds to form, pack and apply the message of one fragment.
+    """
+    if not step_seconds:
+        return RUNGS[0]
+    phases: dict[int, list[float]] = {}
+    for bits in BITS:
+        each = [_messages(sync, n, shapes, link) for sync in _on_rung(plan, Rung(2, bits))]
+        if None in each:
+            return None
+        phases[bits] = max((spans for messages in each for _, spans in messages or ()), key=sum, default=[0.0])
+    samples = {bits: Sample(sum(spans) / bits, step_seconds, encoding) for bits, spans in phases.items()}
+    return next((rung for rung in RUNGS if excess(rung, samples[rung.bits], len(phases[rung.bits])) <= 0.0), RUNGS[-1])
+
+
+def _on_rung(plan: Plan, rung: Rung) -> Plan:
+    """Return a plan with ``fit_link`` as it runs on a rung, with fragments of about the same sizes."""
+    last, period = plan.syncs[-1], FRAGMENTS * rung.turn
+    common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.turn, last.apply.merge)}
+    turns = [
+        Sync(
+            **common | {"when": Every(period, p * rung.turn), "what": Fragment(p, FRAGMENTS, "balanced", optional=True)}
+        )
+        for p in range(FRAGMENTS)
+    ]
+    return Plan([*(sync for sync in plan if sync.what.slot == "gradients"), *turns])
 
 
 def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[Tensor | int, list[float]]] | None:

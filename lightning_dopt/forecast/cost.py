@@ -13,6 +13,7 @@ from lightning_dopt.comm.link import Link, one_per_rank
 from lightning_dopt.forecast.means import Means, changed_at_end, closed, differing
 from lightning_dopt.forecast.sized import META, SizedEngine
 from lightning_dopt.forecast.world import AllRanks
+from lightning_dopt.ladder import Rung
 from lightning_dopt.plan import Plan
 
 Shapes = Mapping[str, Sequence[int]]
@@ -49,6 +50,8 @@ class Forecast:
     """Bytes that a rank sends to average replicas that differ, for validations, checkpoints and the final model."""
     mean_seconds: float = field(default=0.0, kw_only=True)
     """Virtual time of these means."""
+    rung: Rung | None = field(default=None, kw_only=True)
+    """For a plan with ``fit_link``, the rounds and bits at the end of the run."""
 
     @property
     def total_bytes(self) -> int:
@@ -156,6 +159,7 @@ def forecast(
         reasons=engine.reasons(),
         mean_bytes=means.bytes,
         mean_seconds=means.seconds,
+        rung=engine.fitter.rung if engine.fitter is not None else None,
     )
 
 

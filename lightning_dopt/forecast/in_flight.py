@@ -14,6 +14,7 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import PART
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.outer.newton_schulz import scratch
 from lightning_dopt.transport import is_plain
 
 LONG_RUN = 1 << 62
@@ -35,19 +36,25 @@ class Need:
     freed: int = 0
 
 
-def in_flight(runners: Sequence[SyncRunner]) -> int:
-    """Return the peak over a run. Rounds of different syncs count together only if they can be in flight together."""
+def in_flight(runners: Sequence[SyncRunner], in_turns: bool = False) -> int:
+    """Return the peak over a run. Rounds of different syncs count together only if they can be in flight together.
+
+    Args:
+        runners: Those of all syncs.
+        in_turns: Whether each fragment is applied before the next is sent.
+    """
     needs = [(runner, _of_runner(runner)) for runner in runners if runner.lanes]
     peaks = [0]
     for k, (runner, need) in enumerate(needs):
-        others = sum(_meanwhile(other, theirs, runner) for other, theirs in needs if other is not runner)
+        others = sum(_meanwhile(other, theirs, runner, in_turns) for other, theirs in needs if other is not runner)
         peaks.append(need.held + need.brief + others + (_last_answer(needs[k - 1][0], runner) if k else 0))
     return max(peaks)
 
 
-def _meanwhile(other: SyncRunner, need: Need, runner: SyncRunner) -> int:
+def _meanwhile(other: SyncRunner, need: Need, runner: SyncRunner, in_turns: bool) -> int:
     """Bytes that ``other`` holds when ``runner`` sends."""
-    if _overlaps(other, runner):
+    fragments = in_turns and other.sync.what.slot == runner.sync.what.slot
+    if _overlaps(other, runner) and not fragments:
         return need.held
     return need.held - need.freed if all(lane.channel.buffers.keeps for lane in other.lanes) else 0
 
@@ -101,11 +108,13 @@ def _of_lane(lane: LaneRunner) -> Need:
         copies = sgd is None or (sgd[2] and sync.signal == "delta" and not lane.owns_results)
         outer *= int(copies) if sync.outer.sharded else 8
     pulled = min(vector, PART * lane.lane.message_dtype.itemsize) if lane.pull != 1.0 else 0
+    shapes = [field.shape for field in lane.lane.fields] if sync.isotropic else []
+    levelled = scratch(shapes) * lane.lane.message_dtype.itemsize
     corrected = 0
     if lane.corrections:  # they work tensor by tensor; a merge may not overwrite what they read
         vectors = max(sync.apply.merge.needs_sent, *(correction.temporaries for correction in lane.corrections))
         corrected = max(vectors * vector, _largest(lane))
-    return Need(held + exchange.held, max(exchange.brief, outer, pulled, corrected), exchange.freed)
+    return Need(held + exchange.held, max(exchange.brief, outer, pulled, corrected, levelled), exchange.freed)
 
 
 def _of_channel(channel: Channel) -> Need:

@@ -20,6 +20,7 @@ from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.forecast.in_flight import LONG_RUN, in_flight
@@ -38,16 +39,16 @@ class SizedLane(LaneRunner):
     def __init__(self, sync: Sync, lane: Lane, channel: Channel, *options: Any) -> None:
         super().__init__(sync, lane, channel, *options)
         self.world = cast(AllRanks, channel.world)
-        self._loads: dict[int, tuple[list[Tensor], Tensor]] = {}
+        self._loads: dict[Channel, tuple[list[Tensor], Tensor]] = {}
 
     def _load(self, round_: int) -> tuple[list[Tensor], Tensor]:
         """The tensors to sum in this round, and the message for other transports."""
         channel = self.channel.at(round_)
-        if id(channel) not in self._loads:
+        if channel not in self._loads:
             sums = _summands(channel) if channel.sums and self.world.size > 1 else []
             payload = torch.empty(channel.nbytes, dtype=torch.uint8, device=META)
-            self._loads[id(channel)] = sums, payload
-        return self._loads[id(channel)]
+            self._loads[channel] = sums, payload
+        return self._loads[channel]
 
     def _round(self, round_: int) -> Comm[Tensor]:
         """Send and wait for everything in a round."""
@@ -196,6 +197,17 @@ class _SizedDue(Due):
         yield
 
 
+class _SizedFitter(LinkFitter):
+    """Follows the ladder by the virtual times of all ranks, which it knows without a message."""
+
+    def _busy_seconds(self) -> float:
+        return max(rank.clock.now - rank.clock.stall_s for rank in cast(AllRanks, self.world).ranks)
+
+    def _maximum(self, values: list[float]) -> list[float]:
+        super()._maximum(values)  # for its bytes
+        return values
+
+
 class _SizedBuilder(Builder):
     lane_class = SizedLane
 
@@ -217,6 +229,7 @@ class SizedEngine(Engine):
     builder_class = _SizedBuilder
     checks_class = _SizedChecks
     due_class = _SizedDue
+    fitter_class = _SizedFitter
     half_class = _SizedHalf
     shares_start = False
 
@@ -303,7 +316,9 @@ class SizedEngine(Engine):
         for lane in self.lanes:
             for purpose, nbytes in lane.memory().items():
                 used[purpose] = used.get(purpose, 0) + nbytes
-        used["in flight"] = max(in_flight(self.all_runners), self._moved_states(), self.masks.nbytes)
+        used["in flight"] = max(
+            in_flight(self.all_runners, self.fitter is not None), self._moved_states(), self.masks.nbytes
+        )
         early = [g.runner for g in self.gradients[0]] if self.half.on_nonfinite == "skip" and not self._bound else []
         used["kept for undo"] = sum(
             sum(_size(state) for state in lane.channel.state.kinds().values())

@@ -37,6 +37,8 @@ class _Transfer(Pending):
         count = len(self.world.ranks)
         began, seconds = (x if len(x) == count else x * count for x in (self.began, self.seconds))
         uniform = self.world.uniform
+        if (travel := self.world.travel_of(self.label)) is not None:
+            travel.modelled += max(seconds)
         latest: dict[int, tuple[float, float]] = {}  # ranks that wait for the same others share one list of them
         for i, rank in enumerate(self.world.ranks):
             ends = None if self.sources is None else self.sources[i]

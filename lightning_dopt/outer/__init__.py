@@ -12,6 +12,7 @@ from lightning_dopt.outer.optimizers import (
     LateMomentum,
     Nesterov,
     Outer,
+    ScaledNesterov,
 )
 
 __all__ = [
@@ -28,4 +29,5 @@ __all__ = [
     "LateMomentum",
     "Nesterov",
     "Outer",
+    "ScaledNesterov",
 ]

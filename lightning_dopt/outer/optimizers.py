@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -33,6 +34,10 @@ class Outer(Part, ABC):
     def build(self, anchors: list[Tensor]) -> Optimizer:
         """Create the ``torch.optim`` optimizer of the anchor tensors."""
 
+    def for_replicas(self, replicas: int) -> Outer:
+        """Return the optimizer for the mean of so many replicas with a normalizing inner optimizer; usually itself."""
+        return self
+
     def as_sgd(self) -> tuple[float, float, bool] | None:
         """Return learning rate, momentum and Nesterov flag if the steps are those of SGD, else ``None``; for stability checks."""
         return None
@@ -43,6 +48,12 @@ class Outer(Part, ABC):
         ``None`` if no stability bound is known for it.
         """
         return None
+
+
+def normalizes(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether there are inner optimizers, and all bound their steps by the learning rate, as Adam, Muon and Lion do."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    return bool(groups) and all("betas" in group or "eps" in group for group in groups)
 
 
 class SGD(Outer):
@@ -92,6 +103,32 @@ class Nesterov(SGD):
     def __init__(self, lr: float = 0.7, momentum: float = 0.9) -> None:
         check_float("Nesterov", "momentum", momentum, 0.0, 1.0, open_low=True, open_high=True)
         super().__init__(lr=lr, momentum=momentum, nesterov=True)
+
+
+class ScaledNesterov(Nesterov):
+    """Nesterov momentum with a gain ``lr / (1 - momentum)`` that grows with the number of replicas.
+
+    Adam, Muon and their kin divide by the noise of one replica's gradients, so the mean of ``n`` changes is shorter than DDP's step
+    by about ``sqrt(n)``. From two to eight replicas the momentum rises so that the gain grows by that factor. The gain stays that
+    of two replicas for SGD, for an engine that is not given its optimizers, and where the number of replicas may change.
+
+    Args:
+        lr: Outer learning rate. With ``Rebase``, more than the default resonates with an inner momentum of 0.9: on a quadratic loss
+            SGD then diverges, and Adam oscillates far from the optimum. Rounds of fewer than 8 steps need less.
+        momentum: Outer momentum for two replicas, in (0, 1).
+
+    Raises:
+        ValueError: ``lr <= 0`` or ``momentum`` outside (0, 1).
+    """
+
+    def __init__(self, lr: float = 0.7, momentum: float = 0.7) -> None:
+        super().__init__(lr, momentum)
+
+    def for_replicas(self, replicas: int) -> Outer:
+        """See :meth:`Outer.for_replicas`."""
+        if replicas <= 2:
+            return self
+        return Nesterov(self.lr, 1.0 - (1.0 - self.momentum) / math.sqrt(min(replicas, 8) / 2))
 
 
 class HeavyBall(SGD):

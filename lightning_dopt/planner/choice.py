@@ -39,6 +39,11 @@ class Choice:
     """The reason against each method, or each single candidate, that could not be chosen."""
 
     @property
+    def pays(self) -> bool:
+        """Whether the chosen method is expected to reach the loss of DDP before one machine alone does."""
+        return self.run.within == self.run.n or self.best.seconds_to_loss()[1] < self.run.alone_seconds
+
+    @property
     def fits(self) -> bool:
         """Whether the chosen method fits into the memory of a rank; true if that is unknown."""
         return self.run.memory is None or self.best.memory <= self.run.memory
@@ -185,7 +190,8 @@ def _reason(best: Candidate, candidates: list[Candidate], run: Run, prefer: Pref
         return f"it has the lowest loss among the methods that wait least; {overhead}"
     if best is ddp:
         return f"{overhead}, and no method that is allowed gets there {100 * (WORTH - 1):.0f} % sooner"
-    faster = f"the run is {ddp.total_seconds / best.total_seconds:.3g} times as fast as with DDP"
-    if best.loss and best.loss.likely:
-        faster += ", which outweighs the higher loss"
-    return f"{faster}; {overhead}"
+    seconds = best.seconds_to_loss()[1]
+    peer, theirs = "DDP", ddp.total_seconds
+    if run.within < run.n and run.alone_seconds < theirs:  # DDP behind a slow link is easy to beat
+        peer, theirs = "one machine", run.alone_seconds
+    return f"the run is expected to reach DDP's loss {theirs / seconds:.2g} times as fast as {peer}; {overhead}"

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import functools
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -15,12 +17,13 @@ from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
 from lightning_dopt.forecast import forecast
-from lightning_dopt.forecast.closed_form import ClosedForm, closed_form
+from lightning_dopt.forecast.closed_form import ClosedForm, closed_form, settled
+from lightning_dopt.ladder import FRAGMENTS, Rung
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.planner import evidence
 from lightning_dopt.planner.evidence import Loss, Measured
 from lightning_dopt.planner.run import Run
-from lightning_dopt.slots import FlatTensors, buckets
+from lightning_dopt.slots import Field, Lane, buckets
 from lightning_dopt.what import Gradients
 
 Options = Mapping[str, int | float | str]
@@ -139,7 +142,8 @@ def plan_of(method: str, options: Options) -> Plan:
 
 def codec_of(method: str, options: Options) -> str:
     """Return the name of a method's codec in :data:`evidence.ENCODING`."""
-    return str(options.get("codec", "e3m0" if method == "slow_link" else method))
+    by_bits = "sign" if options.get("bits") == 1 else "e3m0"
+    return str(options.get("codec", by_bits if method == "slow_link" else method))
 
 
 def overlap_of(method: str, options: Options) -> int:
@@ -152,8 +156,7 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
     every = int(options.get("sync_every", 1))
     cost = _gradients(method, run) if method in evidence.GRADIENTS else _rounds(method, options, run)
     nbytes, waiting = cost
-    copy = 4 * run.count / run.copy_speed
-    encoding = evidence.ENCODING[codec_of(method, options)] * copy / every
+    encoding = _encoding(method, options, run) / every
     fixed = run.step_seconds + _jitter(method, options, run)
     low, likely, high = (
         fixed + wait * transfer + encoding * speed
@@ -177,11 +180,31 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
     )
 
 
+def _encoding(method: str, options: Options, run: Run) -> float:
+    """Seconds of the device for one exchange of all parameters."""
+    copied = evidence.ENCODING[codec_of(method, options)] * run.count
+    if method == "slow_link":
+        sides = ((min(s[0], math.prod(s[1:])), math.prod(s)) for s in run.parameters.values() if len(s) > 1)
+        copied += evidence.LEVELLING * sum(side * size for side, size in sides)
+    return 4 * copied / run.copy_speed
+
+
+def slow_link_rung(run: Run, within: int = 1) -> Rung:
+    """Return the rounds and bits on which ``slow_link`` settles in a run. A site counts as one rank."""
+    link = run.link if within > 1 else _shared_link(run)
+    encoding = _encoding("slow_link", {}, run) / FRAGMENTS
+    rung = settled(plans.slow_link(), run.n // within, run.coarse, link, run.step_seconds, encoding)
+    assert rung is not None
+    return rung
+
+
 def _loss(method: str, options: Options, run: Run) -> Loss | None:
     if method in evidence.GRADIENTS:
         return (evidence.FINE_TUNING_GRADIENTS if run.pretrained else evidence.GRADIENTS)[method]
     replicas = run.n // int(options.get("within", 1))
     every, overlap = int(options.get("sync_every", run.steps)), overlap_of(method, options)
+    if method == "slow_link":
+        return evidence.slow_link(replicas, run.count, run.steps, every, int(options.get("bits", 4)))
     if run.pretrained:
         return evidence.fine_tuning(method, replicas, run.count, run.steps, every)
     pictures = any(len(shape) == 4 for shape in run.parameters.values())  # of a 2D convolution
@@ -234,7 +257,8 @@ def _message(method: str, run: Run) -> ClosedForm:
 
 def factor_bytes(run: Run) -> int:
     """Return the bytes of a message of ``powersgd()``."""
-    return sum(LowRank(4).payload_bytes(shape) for shape in run.parameters.values())
+    shapes = Counter(tuple(shape) for shape in run.parameters.values())
+    return sum(count * LowRank(4).payload_bytes(shape) for shape, count in shapes.items())
 
 
 def _shared_link(run: Run) -> Link:
@@ -246,8 +270,11 @@ def _shared_link(run: Run) -> Link:
 
 def _outer_buckets(run: Run) -> tuple[float, float]:
     """The shares of the first and the last bucket in all gradients."""
-    flat = FlatTensors({name: torch.empty(tuple(shape), device="meta") for name, shape in run.parameters.items()})
-    parts = buckets(flat.lanes[0], 1e6 * Gradients().bucket_mb)
+    sizes = [math.prod(shape) for shape in run.parameters.values()]
+    fields = [
+        Field("", offset, torch.Size([size])) for offset, size in zip(accumulate([0, *sizes]), sizes, strict=False)
+    ]
+    parts = buckets(Lane(torch.empty(run.count, device="meta"), fields), 1e6 * Gradients().bucket_mb)
     return parts[-1].numel / run.count, parts[0].numel / run.count
 
 
@@ -264,7 +291,7 @@ def between_replicas(method: str, options: Options, run: Run) -> ClosedForm:
     plan = plan_of(method, {option: value for option, value in options.items() if option != "within"})
     within = int(options.get("within", 1))
     link = run.link if within > 1 else _shared_link(run)
-    found = closed_form(plan, run.n // within, run.parameters, link, run.step_seconds)
+    found = closed_form(plan, run.n // within, run.coarse, link, run.step_seconds)
     assert found is not None
     return found
 
@@ -281,7 +308,7 @@ def _plan_bytes(method: str, options: Options, run: Run) -> int:
     """Bytes of a plan's state, messages and scratch. They do not depend on the length of rounds."""
     kind = {name: value for name, value in options.items() if name not in ("sync_every", "overlap")}
     kind |= {"within": 2} if "within" in kind else {}
-    shapes = tuple((name, tuple(shape)) for name, shape in run.parameters.items())
+    shapes = tuple((name, tuple(shape)) for name, shape in run.coarse.items())
     return _bytes_of_kind(method, tuple(kind.items()), shapes)
 
 

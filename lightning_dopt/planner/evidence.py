@@ -65,6 +65,9 @@ ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0}
 """Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round.
 From the runs of ``python -m benchmarks.planned``; those of ``drive``, ``int8`` and ``sign`` are estimates."""
 
+LEVELLING = 0.25
+"""The same for the isotropic change of a matrix, for each element of its shorter side: ten operations per element and side."""
+
 ENCODING_SPEED = Measured(
     0.5, 1.0, 3.0, "`python -m benchmarks.compressors`: 1 to 124 million elements, with and without C"
 )
@@ -111,9 +114,6 @@ FINE_TUNING_GRADIENTS = GRADIENTS | {
 ResNet-18. ``drive`` was not measured; it is taken to lose more than ``terngrad``, as it does from random weights."""
 
 FINE_TUNING = {
-    "slow_link": Measured(
-        0.0, 0.02, 0.06, "at twice DDP's learning rate: -2.1 to +0.9 % with 4 and 8 rounds, less with more"
-    ),
     "diloco": Measured(
         0.0, 0.3, 1.5, "not measured from trained weights: the likely PER_ROUND of pictures and of text"
     ),
@@ -122,6 +122,15 @@ FINE_TUNING = {
     ),
 }
 """Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned`` and ``benchmarks.finetune``."""
+
+FREE_STEPS = 16
+"""Length of the rounds up to which ``slow_link`` in four bits ended at or below DDP's loss."""
+
+PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "the GPT of `make run` behind 1 Mbit/s: `python -m benchmarks.slow_link`")
+"""Loss of ``slow_link`` for each further step of a round, times the steps of the run. A step in one bit counts 1.5 times."""
+
+_UNSEEN = 0.005
+"""What ``slow_link`` may lose in a job that is unlike the measured ones."""
 
 _DATA_PARALLEL = 18.129, -0.0953
 _DILOCO = {2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -160,6 +169,30 @@ def fine_tuning(method: str, n: int, parameters: int, steps: int, sync_every: in
     many, two = _in_long_runs(n, parameters), _in_long_runs(2, parameters)
     low, likely, high = (each * sync_every / steps for each in FINE_TUNING[method].range)
     return Loss(low, likely + many.likely - two.likely, high + many.high)
+
+
+def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int) -> Loss | None:
+    """Loss of ``slow_link`` relative to DDP, from random or from trained weights.
+
+    It was measured on small models with up to eight replicas. More replicas add what they add to DiLoCo, and the upper end allows
+    for all that DiLoCo loses in long runs of large models.
+
+    Args:
+        n: Number of replicas.
+        parameters: Number of trainable parameters.
+        steps: Optimizer steps of the run.
+        sync_every: Steps per round.
+        bits: Bits per parameter.
+
+    Returns:
+        ``None`` for more than :data:`MOST_RANKS` replicas.
+    """
+    if n > MOST_RANKS:
+        return None
+    late = max(0.0, sync_every * (1.5 if bits == 1 else 1.0) - FREE_STEPS) / steps
+    low, likely, high = (each * late for each in PER_LATE_STEP.range)
+    many, measured = _in_long_runs(n, parameters), _in_long_runs(min(n, 8), parameters)
+    return Loss(low, likely + many.likely - measured.likely + _UNSEEN, high + many.high + 2 * _UNSEEN)
 
 
 def local_steps(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from lightning_dopt.planner.cost import Options, between_replicas, factor_bytes
+from lightning_dopt.planner.cost import Options, between_replicas, factor_bytes, slow_link_rung
 from lightning_dopt.planner.run import Run
 
 Call = tuple[str, Options]
@@ -60,10 +60,10 @@ def _diloco(run: Run, site: Options) -> Iterator[Options]:
 
 
 def _slow_link(run: Run, site: Options) -> Iterator[Options]:
-    """Longer rounds only where Streaming DiLoCo does not offer them."""
-    for every in (8, 16, 32, 64, 128, 256) if run.pretrained or site else (8,):
-        if every * ROUNDS <= run.steps:
-            yield {"sync_every": every, **site}
+    """The rung that ``slow_link`` would take by itself."""
+    options = {**slow_link_rung(run, int(site.get("within", 1))).options, **site}
+    if int(options["sync_every"]) * ROUNDS <= run.steps:
+        yield options
 
 
 def _streaming(run: Run, codec: str) -> Iterator[Options]:

@@ -35,6 +35,7 @@ def report(choice: Choice) -> str:
     rows = sorted(kinds.values(), key=choice.candidates.index)
     head = _row("", *_COLUMNS)
     table = [("-> " if candidate is choice.best else "   ") + _cells(candidate) for candidate in rows]
+    table += [f"   {_alone(choice.run)}"] if choice.run.within < choice.run.n else []
     notes = [f"why: {choice.why}", *_advice(choice), *_left_out(choice, rows), *_assumptions(choice)]
     lines = [f"Python   {choice.best.python}", f"YAML     {choice.best.yaml}"]
     return "\n".join([_run(choice.run), "", f"   {head}", *table, "", *notes, "", *lines])
@@ -108,9 +109,10 @@ def _advice(choice: Choice) -> list[str]:
     more = best.more_steps()[1]
     if best.loss is not None and more >= 1.05:
         lines.append(f"steps: DDP's loss takes about {more:.2g} times as many; nothing adds them to the run")
-    if best.method == "slow_link" and run.pretrained:
+    if not choice.pays:
         lines.append(
-            "learning rate: give slow_link twice the rate that suits DDP with Adam, unless all trained weights are pretrained"
+            f"more than one machine does not pay: one with accumulate_grad_batches times {run.n // run.within} has DDP's "
+            f"loss after {as_seconds(run.alone_seconds)}"
         )
     if best.mean_bytes and best.mean_seconds > 0.1 * best.total_seconds:
         fewer = "validate and save less often" + ("" if best.method == "lo_fi" else ", or set evaluate='anchor'")
@@ -149,6 +151,7 @@ def _assumptions(choice: Choice) -> list[str]:
 def _label(candidate: Candidate) -> str:
     options = candidate.options
     label = f"{candidate.method} {options['codec']}" if "codec" in options else candidate.method
+    label += f" {options['bits']} bit" if "bits" in options else ""
     label += f", every {options['sync_every']} steps" if "sync_every" in options else ""
     return label + (f", sites of {options['within']}" if "within" in options else "")
 
@@ -162,6 +165,14 @@ def _cells(candidate: Candidate) -> str:
     low, _, high = candidate.seconds_to_loss()
     percent = "0" if loss.high == 0 else f"+{100 * loss.low:.1f} to {100 * loss.high:.1f} %"
     return _row(_label(candidate), *cost, percent, _span(low, high))
+
+
+def _alone(run: Run) -> str:
+    """The row of one machine that takes the batches of all."""
+    seconds = run.alone_seconds
+    memory = as_bytes(4 * run.count * ADAM_COPIES + run.other_memory)
+    cost = as_seconds(seconds / run.steps), as_seconds(seconds), as_bytes(0), as_bytes(0), memory
+    return _row("one machine, batches accumulated", *cost, "0", _span(seconds, seconds))
 
 
 def _row(label: str, *cells: str) -> str:

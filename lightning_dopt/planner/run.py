@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
 
 from lightning_dopt._checks import check_flag, check_float, check_int
 from lightning_dopt.comm.link import Link
@@ -11,6 +13,7 @@ from lightning_dopt.forecast import Shapes
 
 COPY_SPEEDS = {"gpu": 5e11, "cpu": 7e9}
 """Bytes that a device is assumed to copy per second, if that was not measured."""
+_MANY = 256
 
 
 @dataclass(frozen=True)
@@ -58,15 +61,38 @@ class Run:
         if not self.count:
             raise ValueError(f"{owner}(parameters={dict(self.parameters)}): must have at least one trainable parameter")
 
-    @property
+    @cached_property
     def count(self) -> int:
         """Number of trainable elements."""
         return sum(math.prod(shape) for shape in self.parameters.values())
+
+    @cached_property
+    def coarse(self) -> Shapes:
+        """The parameters, with equal shapes stacked if there are very many. A forecast takes time for each tensor.
+
+        No stack has more than a hundredth of the elements, so bytes and memory change by about that much at most.
+        """
+        if len(self.parameters) <= _MANY:
+            return self.parameters
+        by_shape: dict[tuple[int, ...], list[str]] = defaultdict(list)
+        for name, shape in self.parameters.items():
+            by_shape[tuple(shape) or (1,)].append(name)
+        stacks = {}
+        for shape, names in by_shape.items():
+            size = max(1, self.count // (100 * max(1, math.prod(shape))))
+            for first in range(0, len(names), size):
+                stacks[names[first]] = (shape[0] * len(names[first : first + size]), *shape[1:])
+        return stacks
 
     @property
     def has_sites(self) -> bool:
         """Whether there are several nodes with several ranks each."""
         return 1 < self.within < self.n
+
+    @property
+    def alone_seconds(self) -> float:
+        """Time of the run on one node, which has DDP's gradients exactly if it accumulates the batches of all nodes."""
+        return self.steps * self.step_seconds * (self.n // self.within)
 
     def evaluations(self, multiple_of: int = 1) -> int:
         """Count the steps with a validation, a checkpoint or the end of the run, among the multiples of a number."""

@@ -1,11 +1,15 @@
-"""The method to take over a slow link: streaming DiLoCo in four bits, with options that suit few ranks and short runs."""
+"""The method to take over a slow link: isotropic changes in a few bits, sent in fragments while training continues."""
 
 from __future__ import annotations
 
+from typing import Any
+
 from lightning_dopt._checks import check_int
-from lightning_dopt.apply import Blocking, Delay, Lerp
-from lightning_dopt.compress import E3M0, ErrorFeedback
+from lightning_dopt._earlier.options import of_slow_link
+from lightning_dopt.apply import Blocking, Delay, Lerp, Merge, Rebase
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.ladder import BITS, codec_of
+from lightning_dopt.outer import Outer, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
@@ -13,25 +17,31 @@ from lightning_dopt.schedules import Every
 from lightning_dopt.topology import Complete, Hierarchical, Sites
 from lightning_dopt.what import Fragment
 
+_ROUND = 8
+
 
 @method_options
 def slow_link(
-    sync_every: int = 8,
+    sync_every: int = _ROUND,
     *,
     fragments: int | None = None,
     overlap: int | None = None,
-    outer_lr: float = 0.7,
-    outer_momentum: float = 0.5,
+    bits: int | None = None,
     codec: Codec | None = None,
     within: int = 1,
+    **earlier: Any,
 ) -> Plan:
-    """The first choice over a slow link: :func:`streaming_diloco` in four bits, with options for few ranks and short runs.
+    """The first choice over a slow link: DDP's loss at DDP's learning rate, in rounds that fit the link by themselves.
 
-    Ranks train alone. Half of the model leaves every ``sync_every / 2`` steps, as its change in four bits per element, and
-    training continues while it travels. What the four bits lose is sent in later rounds. Two ranks send 60 times less than
-    with DDP; longer rounds send less in proportion.
+    Ranks train alone. One fragment of the model after the other leaves as its change, with levelled singular values and in a few
+    bits, and training continues while it travels. :class:`~lightning_dopt.outer.ScaledNesterov` moves the anchor along the mean.
+    Each rank keeps the progress that it has made meanwhile.
 
-    Short rounds learn more per step. Lengthen them only if ``comm/stall_s`` shows that ranks wait for the link.
+    Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.ladder`). Another ``sync_every`` than 8, or any
+    of ``fragments``, ``overlap``, ``bits`` and ``codec``, pins them: the run then does not depend on times.
+
+    The defaults are our best advice, and may improve. With ``outer_lr`` or ``outer_momentum`` (0.7 and 0.5 unless given) the
+    rule is that of :func:`streaming_diloco` with ``alpha=0.5``, and is pinned.
 
     Args:
         sync_every: Optimizer steps between two sends of one fragment, at least 1.
@@ -39,18 +49,18 @@ def slow_link(
             fewer tensors than fragments.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of ``sync_every``,
             rounded down. 0 waits for each message.
-        outer_lr: Outer learning rate.
-        outer_momentum: Outer momentum in [0, 1), Nesterov unless 0.
-        codec: Compresses the messages; ``None`` means ``ErrorFeedback(E3M0())``. The noise of one-bit codecs can feed
-            on itself: ``ErrorFeedback(DRIVE())`` diverged in a simulation with rounds of 16 steps.
+        bits: Bits per parameter, 4 or 1; ``None`` means 4.
+        codec: Compresses the messages, instead of ``bits``. The noise of one-bit codecs can feed on itself unless error feedback
+            decays: ``ErrorFeedback(DRIVE())`` diverged in a simulation with rounds of 16 steps.
         within: Consecutive ranks with fast links between them, such as the devices of one machine. They average gradients in
             every step, and only the rounds use the slow links. With 1 every rank is a separate replica.
+        **earlier: ``outer_lr`` and ``outer_momentum``.
 
     Raises:
         ValueError: an option out of range.
 
     Source: Douillard et al., "Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch",
-    arXiv 2501.18512; the defaults are those that were measured for the page on slow links.
+    arXiv 2501.18512, for fragments and overlap; equal singular values are those of :func:`isoloco`, here before the mean.
     """
     check_int("slow_link", "sync_every", sync_every, 1)
     check_int("slow_link", "within", within, 1)
@@ -60,17 +70,31 @@ def slow_link(
         raise ValueError(f"slow_link(fragments={count}, sync_every={sync_every}): must be at most sync_every")
     if delay >= sync_every:
         raise ValueError(f"slow_link(overlap={delay}, sync_every={sync_every}): must be below sync_every")
+    if bits is not None and codec is not None:
+        raise ValueError(f"slow_link(bits={bits}, codec={codec!r}): give one of them")
+    if bits not in (None, *BITS):
+        raise ValueError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
+    packing = codec_of(bits or 4) if codec is None else codec
+    streaming = of_slow_link(**earlier)
+    outer: Outer | None = ScaledNesterov(round(0.7 * min(1.0, sync_every / _ROUND) ** 0.5, 2))
+    merge: Merge = Rebase()
+    at_once = Blocking()
+    if streaming is not None:
+        outer, merge = outer_optimizer("slow_link", *streaming), Lerp(0.5)
+        at_once = Blocking(merge=merge)
     rounds = [
         Sync(
             when=Every(sync_every, p * sync_every // count),
             what=Fragment(p, count, "balanced", optional=True) if count > 1 else "parameters",
             signal="delta",
-            codec=ErrorFeedback(E3M0()) if codec is None else codec,
+            codec=packing,
             topology=Hierarchical(within, Complete()) if within > 1 else Complete(),
-            outer=outer_optimizer("slow_link", outer_lr, outer_momentum),
-            apply=Delay(delay, Lerp(0.5)) if delay else Blocking(merge=Lerp(0.5)),
+            outer=outer,
+            apply=Delay(delay, merge) if delay else at_once,
+            isotropic=streaming is None,
         )
         for p in range(count)
     ]
     in_sites = [Sync(what="gradients", topology=Sites(within))] if within > 1 else []
-    return Plan([*in_sites, *rounds])
+    pinned = sync_every != _ROUND or any(option is not None for option in (fragments, overlap, bits, codec, streaming))
+    return Plan([*in_sites, *rounds], fit_link=not pinned)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import IO, Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.sites import pretrained, trees
 from lightning_dopt.sites.client import DamagedError
 from lightning_dopt.sites.layout import Fragment, Piece
@@ -64,8 +65,10 @@ class Anchor:
         """Return the messages of an offer by piece, and the squared norm of what they decode to. Updates error feedback."""
         messages, square = {}, 0.0
         memory = None if offer.written else self._memory
+        is_tail = offer.reached < offer.step  # the last change of a run is averaged as it is
+        levelled = self._levelled(live) if self.fragment.sync.isotropic and not (offer.written or is_tail) else None
         for piece in (piece.of(offer) for piece in self.fragment.pieces):
-            values = self.signal(piece, live, offer.written)
+            values = self.signal(piece, live, offer.written) if levelled is None else next(levelled)
             state = {name: residual[piece.start : piece.stop] for name, residual in self.residuals.items()}
             if memory is not None:
                 values = memory.load(values, state)
@@ -78,6 +81,21 @@ class Anchor:
             del values, own
             piece.release()
         return messages, square
+
+    def _levelled(self, live: Tensor) -> Iterator[Tensor]:
+        """Yield the isotropic change piece by piece. One tensor at a time is held, and no second vector."""
+        fields, ready = iter(self.fragment.fields), live.new_empty(0)
+        for piece in self.fragment.pieces:
+            parts, missing = [ready], piece.stop - piece.start - len(ready)
+            while missing > 0:
+                field = next(fields)
+                change = field.of(self.values) - field.of(live)
+                make_isotropic([] if field.name in self.fragment.masked else [change])
+                parts.append(change.flatten())
+                missing -= field.numel
+            cut = len(parts[-1]) + missing
+            ready = parts[-1][cut:]
+            yield torch.cat([*parts[:-1], parts[-1][:cut]])
 
     def forget(self) -> None:
         """Clear error feedback, after the change that it belongs to was left out."""

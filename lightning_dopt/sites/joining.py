@@ -9,10 +9,11 @@ import os
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count, islice, takewhile
 from typing import Any, TypeVar
 
+from lightning_dopt._earlier.defaults import as_begun
 from lightning_dopt._identity import difference, identity
 from lightning_dopt.plan import Plan
 from lightning_dopt.sites.client import Client, now
@@ -64,6 +65,8 @@ class Entry:
     number: int
     token: str
     """The random part of its name in this start."""
+    began_earlier: bool = field(default=False, kw_only=True)
+    """Whether the run has the plan that the same call made in 0.1.0."""
 
     @property
     def decides(self) -> bool:
@@ -117,7 +120,10 @@ async def enter(
     while run is None:
         what = f"the closer {options.closer!r} to create the run"
         run = await polled(client, lambda: open_run(client, options.secret), what, math.inf)
-    if place := difference(run["plan"], plan, "plan"):
+    begun = as_begun(run["plan"], 3, plan)
+    entry.began_earlier = begun is not None and begun is not plan
+    if begun is None:
+        place = difference(run["plan"], plan, "plan")
         raise ValueError(
             f"{store.url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}"
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -138,6 +138,8 @@ class Fragment:
         self.sync, self.dtype, self.seed = sync, dtype, seed
         self.buffers = sync.what.slot == "buffers"
         self.merge = sync.apply.merge
+        self.masked: Collection[str] = ()
+        """Names of parameters with masked gradients, which an isotropic change would move."""
         self.fields: list[Field] = []
         self.numel = 0
         for name in sorted(shapes, key=lambda name: math.prod(shapes[name]) % 16 != 0):

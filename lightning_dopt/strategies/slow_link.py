@@ -8,9 +8,12 @@ from lightning_dopt import plans
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
+_ABSENT = None
+"""Not a literal in the calls, which jsonargparse would take for the default, and write into every saved configuration."""
+
 
 class SlowLinkStrategy(ReplicaStrategy):
-    """The first choice over a slow link: streaming DiLoCo in four bits, sent while training continues.
+    """The first choice over a slow link: DDP's loss at DDP's learning rate, in rounds that fit the link by themselves.
 
     .. code-block:: python
 
@@ -18,19 +21,24 @@ class SlowLinkStrategy(ReplicaStrategy):
         trainer = Trainer(devices=1, num_nodes=2, max_steps=1000, strategy=strategy)
         trainer.fit(module, data)
 
+    Without options it measures its steps and messages, and logs a line with the rounds and bits that it takes. Another
+    ``sync_every`` than 8, or any of ``fragments``, ``overlap``, ``bits`` and ``codec``, pins them.
+
     Args:
-        sync_every: Optimizer steps per round, at least 1. Lengthen rounds only if ranks wait for the link (``comm/stall_s``).
+        sync_every: Optimizer steps per round, at least 1.
         fragments: Parts of the model that are sent at different steps; ``None`` means 2.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of a round.
-        outer_lr: Learning rate of the outer optimizer, above 0.
-        outer_momentum: Momentum of the outer optimizer, in [0, 1).
-        codec: Packs what is sent; ``None`` means ``ErrorFeedback(E3M0())``, four bits per parameter.
+        bits: Bits per parameter, 4 or 1; ``None`` means 4.
+        codec: Packs what is sent, instead of ``bits``.
         within: Consecutive ranks with fast links between them, such as the devices of one machine: they average gradients in
             every step, and only the rounds use the slow links. 1 makes every rank a replica of its own.
-        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``; ``outer_lr`` and ``outer_momentum``, which select the rule
+            of streaming DiLoCo.
 
-    See :func:`lightning_dopt.plans.slow_link` for the source.
+    See :func:`lightning_dopt.plans.slow_link` for the method and its sources.
     """
+
+    _popped_options = ("outer_lr", "outer_momentum")
 
     def __init__(
         self,
@@ -38,19 +46,21 @@ class SlowLinkStrategy(ReplicaStrategy):
         *,
         fragments: int | None = None,
         overlap: int | None = None,
-        outer_lr: float = 0.7,
-        outer_momentum: float = 0.5,
+        bits: int | None = None,
         codec: Codec | None = None,
         within: int = 1,
         **options: Any,
     ) -> None:
+        outer_lr = options.pop("outer_lr", _ABSENT)
+        outer_momentum = options.pop("outer_momentum", _ABSENT)
         plan = plans.slow_link(
             sync_every,
             fragments=fragments,
             overlap=overlap,
-            outer_lr=outer_lr,
-            outer_momentum=outer_momentum,
+            bits=bits,
             codec=codec,
             within=within,
+            outer_lr=outer_lr,
+            outer_momentum=outer_momentum,
         )
         super().__init__(plan=plan, **options)

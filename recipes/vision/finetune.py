@@ -37,7 +37,7 @@ class Finetune(WholeRun):
     Args:
         name: A model of timm, such as ``resnet18.a1_in1k``, a timm model on the hub as ``owner/name``, or a folder with one.
         image_size: Height and width of the model's input; ``None`` is the size that it was trained on.
-        lr: Peak of the learning rate; ``None`` means 5e-4, and twice that for AdamW where replicas train with ``slow_link``.
+        lr: Peak of the learning rate; ``None`` means 5e-4.
         head_lr_factor: The new head learns this many times faster than the pretrained layers.
         weight_decay: Decay of matrices and kernels.
         optimizer: ``sgd`` has no momentum; it is for strategies that need that, such as ``zeroth_order`` and ``demo``.

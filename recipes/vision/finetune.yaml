@@ -25,7 +25,7 @@ model:
   init_args:
     name: resnet18.a1_in1k
     image_size: null  # that of the pretrained model; 64 is affordable on a CPU
-    lr: null  # 5.0e-4, doubled under slow_link, for convolutional networks; transformers want 1.0e-4 or less
+    lr: null  # 5.0e-4, for convolutional networks; transformers want 1.0e-4 or less
     default_epochs: 5  # unless the trainer has max_epochs or max_steps
 data:
   class_path: lightning_dopt.recipes.vision.pictures.PictureFolder

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import lightning_dopt as dopt
 from lightning_dopt import Link, Plan, ReplicaStrategy
 from lightning_dopt.cli import BadInputError, run
 from lightning_dopt.forecast import forecast, square_layers
+from lightning_dopt.forecast.closed_form import closed_form
 from lightning_dopt.planner import Candidate, Choice, Run, choose, cost, evidence, report
 from lightning_dopt.planner.cost import in_one_message
 from tests.cli.test_cli import command
@@ -24,13 +26,13 @@ LARGE = square_layers(125_000_000, 2048)
 @pytest.mark.parametrize(
     ("n", "model", "link", "step_seconds", "steps", "method", "options"),
     [
-        (4, SMALL, Link(20, 25), 0.13, 6000, "streaming_diloco", (12, 2, "e3m0")),
-        (4, SMALL, Link(5, 25), 0.13, 6000, "streaming_diloco", (12, 2, "sign")),
-        (4, SMALL, Link(1, 5), 0.13, 6000, "streaming_diloco", (16, 4, "sign")),
+        (4, SMALL, Link(20, 25), 0.13, 6000, "slow_link", (8, 2, 4)),
+        (4, SMALL, Link(5, 25), 0.13, 6000, "slow_link", (8, 2, 1)),
+        (4, SMALL, Link(1, 5), 0.13, 6000, "slow_link", (16, 4, 1)),
         (4, SMALL, Link(1000, 1), 0.13, 6000, "compressed_ddp", ()),
         (4, SMALL, Link(10_000, 0.1), 0.13, 6000, "ddp", ()),
         (4, SMALL, Link(20, 25), 0.13, 20, "drive", ()),  # too few rounds for local steps
-        (8, LARGE, Link(100, 40), 1.0, 50_000, "streaming_diloco", (32, 4, "e3m0")),
+        (8, LARGE, Link(100, 40), 1.0, 50_000, "slow_link", (16, 4, 4)),
         (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "ddp", ()),
         (8, LARGE, Link(200_000, 0.01), 0.3, 50_000, "ddp", ()),  # the backward pass hides its 35 ms
         (64, LARGE, Link(1000, 10), 0.5, 20_000, "compressed_ddp", ()),  # local steps may take four times as long
@@ -44,7 +46,7 @@ def test_known_cases(
 ) -> None:
     best = choose(n, model, steps, link, step_seconds).best
     assert best.method == method
-    assert tuple(best.options[name] for name in ("sync_every", "overlap", "codec") if best.options) == options
+    assert tuple(best.options[name] for name in ("sync_every", "overlap", "bits") if best.options) == options
     assert (best.loss is None) is False
 
 
@@ -97,7 +99,27 @@ def test_a_short_fine_tune_takes_local_steps() -> None:
     assert {"slow_link", "diloco", "lo_fi", "powersgd"} <= {candidate.method for candidate in choice.candidates}
     assert choice.best.method == "slow_link"
     assert choice.best.seconds_per_step < 0.51
-    assert "twice the rate" in report(choice)
+    assert "learning rate" not in report(choice)
+
+
+def test_one_machine_is_a_row_and_is_advised_where_a_second_does_not_pay() -> None:
+    paying, too_slow = (choose(2, LARGE, 2000, Link(mbit, 25), 0.3) for mbit in (1000, 2))
+    for choice in (paying, too_slow):
+        (row,) = (line for line in report(choice).splitlines() if "one machine, batches accumulated" in line)
+        assert row.split()[4:8] == ["0.6", "s", "20", "min"]
+        assert ("does not pay" in report(choice)) == (choice is too_slow) == (not choice.pays)
+    assert "as fast as one machine" in paying.why
+    assert "one machine" not in report(choose(2, LARGE, 2000, Link(1000), 0.3, within=2))
+
+
+def test_many_tensors_are_stacked_without_changing_the_advice() -> None:
+    many = square_layers(40_000_000, 256)
+    run = Run(2, many, 1000, Link(20, 25), 0.5)
+    assert len(run.coarse) < 130 < 600 < len(many)
+    assert sum(map(math.prod, run.coarse.values())) == run.count
+    slow_link = next(each for each in choose(2, many, 1000, run.link, 0.5).candidates if each.method == "slow_link")
+    exact = closed_form(slow_link.plan, 2, many, run.link, 0.5)
+    assert slow_link.bytes_per_step == pytest.approx(exact.bytes_per_step, rel=0.001)
 
 
 @pytest.mark.parametrize(("n", "steps", "pretrained"), [(2, 3, False), (16, 40, True), (130, 6000, False)])
@@ -223,10 +245,10 @@ def test_the_command_prints_the_choice(capsys: pytest.CaptureFixture[str]) -> No
     text = capsys.readouterr().out
     assert "1,030,000 parameters in 5 tensors (4.12 MB), 4 ranks, 6000 steps of 0.13 s, 20 Mbit/s, 25 ms" in text
     assert text.count("\n-> ") == 1
-    assert "\n-> streaming_diloco e3m0, every 12 steps " in text
+    assert "\n-> slow_link 4 bit, every 8 steps " in text
     assert "why: the run is " in text
-    assert "\nPython   strategy = dopt.ReplicaStrategy(plan=dopt.plans.streaming_diloco(sync_every=12, " in text
-    assert "\nYAML     strategy: {name: streaming_diloco, sync_every: 12, " in text
+    assert "\nPython   strategy = dopt.SlowLinkStrategy(sync_every=8, fragments=4, overlap=2, bits=4)" in text
+    assert "\nYAML     strategy: {name: slow_link, sync_every: 8, " in text
     run(["tune", "-n", "130", *given.split()])
     assert "not measured" in capsys.readouterr().out
     run(["tune", "-n", "2", "--model", "torch.nn.Linear", "--model.in_features=3", "--model.out_features=2"])

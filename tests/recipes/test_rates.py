@@ -1,4 +1,4 @@
-"""The default learning rate of the recipes follows the planner's choice."""
+"""The default learning rate of the recipes is that of DDP under every strategy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.trainer_tools import on_ranks
 pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore")]
 
 
-def test_the_default_rate_of_adapters_doubles_if_the_planner_takes_slow_link(tmp_path):
+def test_the_default_rate_of_adapters_stays_if_the_planner_takes_slow_link(tmp_path):
     pytest.importorskip("peft")
     model, chats = save_model(tmp_path), save_chats(tmp_path / "chats.jsonl", range(20))
 
@@ -26,11 +26,11 @@ def test_the_default_rate_of_adapters_doubles_if_the_planner_takes_slow_link(tmp
     def job(rank):
         return [rate(Link(), None), rate(Link(0.1, 100), None), rate(Link(0.1, 100), 1e-4), rate(Link(1, 100), None, 0)]
 
-    assert on_ranks(job)[0] == [("ddp", 1e-3), ("slow_link", 2e-3), ("slow_link", 1e-4), ("slow_link", 1e-4)]
+    assert on_ranks(job)[0] == [("ddp", 1e-3), ("slow_link", 1e-3), ("slow_link", 1e-4), ("slow_link", 1e-4)]
 
 
-@pytest.mark.parametrize(("lora", "lr"), [(0, 1e-4), (2, 2e-3)])
-def test_sites_double_the_rate_of_adapters_only(lora, lr, tmp_path):
+@pytest.mark.parametrize(("lora", "lr"), [(0, 1e-4), (2, 1e-3)])
+def test_sites_have_the_default_rates(lora, lr, tmp_path):
     pytest.importorskip("peft")
     model, chats = save_model(tmp_path), save_chats(tmp_path / "chats.jsonl", range(20))
     options = {"max_steps": 1, "max_epochs": -1, "limit_val_batches": 0}

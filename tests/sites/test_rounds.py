@@ -415,7 +415,7 @@ def test_eight_sites_with_a_kill_every_30_seconds_use_90_percent_of_their_time()
 
 
 def test_a_run_of_format_1_without_heartbeats_opens_and_continues():
-    run = Run(PLANS["slow_link"], 10)
+    run = Run(plans.slow_link(4, outer_lr=0.7), 10)
     with zipfile.ZipFile(Path(__file__).with_name("format_1.zip")) as stored:
         for key in stored.namelist():
             run.bucket.write(key, stored.read(key))

@@ -161,7 +161,7 @@ def _run(
 def test_equals_the_printed_line() -> None:
     """Bit for bit: weights, statistics of BatchNorm, and the gradients that hooks see."""
     cases = [
-        ("streaming_diloco", SLOW, {}),
+        ("slow_link", SLOW, {}),
         ("compressed_ddp", Link(0.05), {"accumulate_grad_batches": 2, "gradient_clip_val": 0.1}),
         ("ddp", Link(), {}),
     ]
@@ -186,7 +186,7 @@ def test_a_slow_first_step_is_corrected(tmp_path: Path) -> None:
     """As with ``torch.compile``. The run changes from DDP or from shorter rounds, and its checkpoints hold the new method."""
 
     def job(rank: int) -> None:
-        for first, began_with in ((60.0, "ddp"), (0.1, "streaming_diloco")):
+        for first, began_with in ((60.0, "ddp"), (0.1, "slow_link")):
             planned, methods = PlannedStrategy(steps=10_000, link=SLOW), []
             note = LambdaCallback(on_train_batch_end=lambda *_: methods.append(planned.choice.best))  # noqa: B023
             save = ModelCheckpoint(tmp_path, began_with, every_n_train_steps=13, save_top_k=-1)
@@ -358,8 +358,8 @@ def test_the_watch_reports_a_slower_link_once() -> None:
     said = [watch.add(0.13, seconds - 0.13) for _ in range(10)]
     assert [k for k, text in enumerate(said) if text] == [PATIENCE - 1]
     text = said[PATIENCE - 1]
-    assert text.startswith("0.13 s per step and 4 Mbit/s instead of 0.13 s per step and 20 Mbit/s: streaming_diloco(")
-    assert text.endswith(" would reach the same loss 1.6 times as fast"), text[-40:]
+    assert text.startswith("0.13 s per step and 4 Mbit/s instead of 0.13 s per step and 20 Mbit/s: slow_link(")
+    assert text.endswith(" would reach the same loss 1.9 times as fast"), text[-40:]
 
 
 def test_the_watch_is_silent_where_nothing_is_better() -> None:

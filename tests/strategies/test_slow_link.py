@@ -1,16 +1,19 @@
 """The recommended method for slow links, and the warning of too few rounds for an outer momentum."""
 
 import functools
+import io
+import logging
 import math
 import warnings
 
 import pytest
 import torch
-from lightning_dopt.recipes.rates import rate_factor
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt._earlier.defaults import of_format
 from lightning_dopt.compress import E3M0
 from lightning_dopt.strategies import SlowLinkStrategy
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
@@ -32,11 +35,54 @@ def rows(run):
     return torch.cat([run.stacked(name) for name in run.replicas[0]], 1)
 
 
-def test_it_is_streaming_diloco_in_four_bits():
+@pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"outer_momentum": 0.5}])
+def test_with_an_outer_option_it_is_streaming_diloco_in_four_bits(options):
     spelled = plans.streaming_diloco(8, 2, 3, 0.5, 0.7, 0.5, "balanced", dopt.ErrorFeedback(E3M0()))
-    ours, theirs = simulate(plans.slow_link()), simulate(spelled)
+    ours, theirs = simulate(plans.slow_link(**options)), simulate(spelled)
     assert torch.equal(rows(ours), rows(theirs))
     assert ours.bytes == theirs.bytes
+
+
+def test_in_four_bits_it_ends_near_the_optimum_of_non_iid_ranks():
+    best = torch.cat([(0.5 + k) * torch.linspace(1, 2, 64) for k in range(2)])
+    assert (rows(simulate(plans.slow_link(), tensors=2, steps=400)).mean(0) - best).norm() < 0.03 * best.norm()
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9), functools.partial(torch.optim.Adam, lr=0.1)],
+    ids=["momentum", "adam"],
+)
+def test_the_outer_gain_does_not_resonate_with_inner_momentum(optimizer):
+    def loss(plan):
+        generator = torch.Generator().manual_seed(0)
+        truth = torch.randn(2, 16, generator=generator)
+
+        def backward(rank, parameters, step):
+            x = torch.randn(16, 16, generator=generator)
+            residual = x @ (parameters["w"].detach() - truth).T + 0.1 * torch.randn(16, 2, generator=generator)
+            parameters["w"].grad = residual.T @ x / 16
+
+        run = dopt.Simulation(plan, 2, lambda _: {"w": torch.zeros(2, 16)}, backward, optimizer).run(600).finish()
+        return 0.01 + float((run.stacked("w").mean(0) - truth).square().sum()) / 2
+
+    ddp = loss(dopt.Plan([dopt.Sync(what="gradients")]))
+    same_gain = dopt.Sync(dopt.Every(8), outer=dopt.Nesterov(1.2, 0.5), apply=dopt.Delay(2), isotropic=True)
+    assert loss(plans.slow_link()) < 2 * ddp < loss(dopt.Plan([same_gain])) / 10
+
+
+@pytest.mark.parametrize("options", [{}, {"within": 2}, {"sync_every": 4, "overlap": 0}])
+def test_the_same_call_made_the_streaming_rule_in_format_3(options):
+    assert of_format(3, plans.slow_link(**options)) == plans.slow_link(**options, outer_lr=0.7)
+    assert of_format(4, plans.slow_link(**options)) == plans.slow_link(**options)
+
+
+@pytest.mark.parametrize(
+    "options", [{"sync_every": 16}, {"fragments": 2}, {"overlap": 3}, {"bits": 4}, {"outer_lr": 1}]
+)
+def test_an_option_pins_it(options):
+    assert plans.slow_link().fit_link
+    assert not plans.slow_link(**options).fit_link
 
 
 def test_fewer_tensors_than_fragments():
@@ -46,21 +92,26 @@ def test_fewer_tensors_than_fragments():
 
 
 @pytest.mark.parametrize("sync_every", [1, 2, 3, 50])
-def test_any_length_of_a_round_needs_no_other_option(sync_every):
-    run = simulate(plans.slow_link(sync_every), tensors=2, steps=600 + 20 * sync_every)
+@pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"codec": "int8"}], ids=["streaming", "isotropic"])
+def test_any_length_of_a_round_needs_no_other_option(sync_every, options):
+    run = simulate(plans.slow_link(sync_every, **options), tensors=2, steps=600 + 20 * sync_every)
     best = torch.cat([(0.5 + k) * torch.linspace(1, 2, 64) for k in range(2)])
     assert torch.allclose(rows(run).mean(0), best, atol=0.2)
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_site_is_one_replica():
-    x = rows(simulate(plans.slow_link(within=2), n=4, steps=200))
+@pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"codec": "int8"}], ids=["streaming", "isotropic"])
+def test_a_site_is_one_replica(options):
+    x = rows(simulate(plans.slow_link(within=2, **options), n=4, steps=200))
     assert torch.equal(x[0], x[1])
     assert torch.equal(x[2], x[3])
     assert torch.allclose(x.mean(0)[:64], 1.5 * torch.linspace(1, 2, 64), atol=0.1)
 
 
-@pytest.mark.parametrize("options", [{"overlap": 8}, {"fragments": 9}, {"outer_momentum": 1}, {"within": 0}])
+@pytest.mark.parametrize(
+    "options",
+    [{"overlap": 8}, {"fragments": 9}, {"outer_momentum": 1}, {"within": 0}, {"bits": 2}, {"bits": 1, "codec": "int8"}],
+)
 def test_refusals_name_the_option(options):
     with pytest.raises(ValueError, match=rf"^slow_link\({next(iter(options))}="):
         plans.slow_link(**options)
@@ -130,10 +181,26 @@ def test_one_rank():
     assert module.loss(data.dataset.tensors).item() < 0.7 * before
 
 
-@pytest.mark.parametrize(
-    ("strategy", "devices", "factor"),
-    [("slow_link", 2, 2), ("slow_link", 1, 1), ("ddp", 2, 1), ({"within": 2}, 2, 1), ({"within": 2}, 4, 2)],
-)
-def test_recipes_double_their_rate_for_several_replicas(strategy, devices, factor):
-    strategy = SlowLinkStrategy(**strategy) if isinstance(strategy, dict) else strategy
-    assert rate_factor(trainer(strategy, devices)) == factor
+@pytest.mark.trainer
+def test_a_trainer_says_what_it_takes_and_resumes_on_that_rung(tmp_path):
+    def fit(resume=None):
+        strategy, module = SlowLinkStrategy(link=dopt.Link(mbit=1, ms=250), link_step_seconds=0.1), Regressor()
+        saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=21, save_top_k=-1)
+        made = trainer(strategy, max_steps=48, limit_val_batches=0, log_every_n_steps=1, callbacks=[saves])
+        made.fit(module, regression(128), ckpt_path=resume)
+        return made, flat(module)
+
+    def job(rank):
+        logging.getLogger("lightning.pytorch").addHandler(logging.StreamHandler(said := io.StringIO()))
+        logging.getLogger("lightning.pytorch").setLevel(logging.INFO)
+        made, whole = fit()
+        lines = [line for line in said.getvalue().splitlines() if line.startswith("slow_link")]
+        return whole, fit(tmp_path / "step=21.ckpt")[1], lines, int(made.callback_metrics["comm/sync_every"])
+
+    (whole, resumed, lines, sync_every), other = on_ranks(job)
+    assert torch.equal(whole, resumed)
+    assert lines[-1] == (
+        "slow_link: rounds of 24 steps in 1 bit fit the link and the device at step 14; to pin them give sync_every=24, "
+        "fragments=4, overlap=6, bits=1"
+    )
+    assert (sync_every, other[2]) == (24, [])

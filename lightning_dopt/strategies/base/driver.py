@@ -13,7 +13,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.layouts import pinned_parameters
-from lightning_dopt.lightning import LightningModule, Trainer
+from lightning_dopt.lightning import LightningModule, Trainer, rank_zero_info
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import checks
@@ -216,6 +216,12 @@ class PlanDriver:
         else:
             engine.run(engine.after_step())
         self.writes.synced()
+        if engine.fitter is not None and (rung := engine.fitter.news) is not None:
+            engine.fitter.news = None
+            options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
+            rank_zero_info(
+                f"slow_link: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"
+            )
 
     def _begin_to_communicate(self) -> None:
         self._has_communicated = True

@@ -86,6 +86,8 @@ class Meter:
             quiet |= {"comm/lost_peers": len(self.world.lost), "comm/skipped": ledger.skipped}
         if self.world.leave_out is not None:
             quiet["comm/late"] = self.world.leave_out.missed
+        if engine.fitter is not None:
+            quiet |= {f"comm/{name}": engine.fitter.rung.options[name] for name in ("sync_every", "bits")}
         if clock is not None:
             quiet |= {"comm/link_s": clock.now, "comm/link_stall_s": clock.stall_s}
         logged = log_ledger(module, ledger, engine.step, shown, quiet)

@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.outer import FromOptimizer, GossipMomentum, Outer
+from lightning_dopt.outer import FromOptimizer, GossipMomentum, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan
 
 MODERATE = 0.5
@@ -26,7 +26,7 @@ def rounds_needed(momentum: float) -> int:
 
 def few_rounds(plan: Plan, steps: float) -> str | None:
     """Return a line of advice if a run of ``steps`` steps has some rounds, but too few for the plan's outer momentum."""
-    for sync in plan:
+    for sync in () if plan.fit_link else plan:
         if sync.outer is None or sync.when.rate is None or not math.isfinite(steps):
             continue
         momentum = _momentum(sync.outer)
@@ -58,6 +58,10 @@ def warn_of_few_rounds(plan: Plan, trainer: Any) -> None:
 
 def _momentum(outer: Outer) -> float:
     """Return the momentum that lengthens steps; 0 for Adam and its kin, which take a mean of past changes instead."""
+    if isinstance(
+        outer, ScaledNesterov
+    ):  # it is no option of slow_link, and its gain is as small as that of this momentum
+        return MODERATE
     if isinstance(outer, GossipMomentum):
         return outer.alpha
     if isinstance(outer, FromOptimizer) and isinstance(outer.optimizer, functools.partial):

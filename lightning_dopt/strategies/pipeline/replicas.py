@@ -73,7 +73,7 @@ def _make_engine(
 ) -> Engine:
     saved = {id(tensor) for tensor in module.state_dict(keep_vars=True).values()}
     engine = Engine(
-        plan,
+        plan.with_options(fit_link=False),  # the stages of a replica would choose apart
         {name: p for name, p in index.trainable.items() if name not in foreign},
         world,
         buffers={name: b for name, b in module.named_buffers() if id(b) in saved and name not in foreign},

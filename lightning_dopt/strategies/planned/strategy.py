@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import fields as dataclass_fields
 from dataclasses import replace
 from statistics import median
 from typing import Any
@@ -420,5 +421,7 @@ class PlannedStrategy(ReplicaStrategy):
 def _stored(choice: Choice) -> Chosen:
     """Return a choice as plain data."""
     best, link = choice.best, choice.run.link
-    fields = {name: value for name, value in vars(choice.run).items() if name not in ("n", "parameters", "link")}
+    fields = {
+        f.name: getattr(choice.run, f.name) for f in dataclass_fields(Run) if f.name not in ("n", "parameters", "link")
+    }
     return {"method": best.method, "options": dict(best.options), "mbit": link.mbit, "ms": link.ms, **fields}

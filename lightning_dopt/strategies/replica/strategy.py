@@ -145,6 +145,8 @@ class ReplicaStrategy(ReplicaEvaluation):
             plan, syncs = syncs[0], ()
         self.plan = Plan(syncs) if plan is None else as_part(name, "plan", plan, Plan, plans.published())  # type: ignore[arg-type]
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
+        if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
+            self.plan = self.plan.with_options(fit_link=False)
         check_choice(name, "evaluate", evaluate, ("consensus", "anchor", "local"))
         if evaluate == "anchor":
             check_anchors(name, self.plan)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.sites import stopping
@@ -34,7 +35,7 @@ from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.pretrained import Pretrained
-from lightning_dopt.strategies.sites.tensors import SiteTensors
+from lightning_dopt.strategies.sites.tensors import SiteTensors, is_sharded
 from lightning_dopt.strategies.sites.writes import Writes
 
 T = TypeVar("T")
@@ -63,6 +64,8 @@ class SiteRounds(Callback):
     loaders: SiteLoaders
     tensors: SiteTensors
     writes: Writes
+    masks: MaskedGradients | None = None
+    """Finds the parameters that an isotropic change must spare."""
 
     def __init__(
         self,
@@ -129,6 +132,10 @@ class SiteRounds(Callback):
         self._run(partial(self._restore_live, own))
         present = tensors.present()
         self.writes = Writes(present[name] for name in tensors.parameters)
+        if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
+            self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
+            for fragment in layout.fragments:
+                fragment.masked = self.masks.names
         with self._copies.following():
             state = self._run(partial(self._join, saved, trainer.global_step, more))
         self.writes.synced()
@@ -232,6 +239,8 @@ class SiteRounds(Callback):
         self.writes.trained(steps > 0)
         if not steps:
             return
+        if self.masks is not None:
+            self.masks.stepped()
         ends = self._in_last_batch
         if trainer.global_step >= self._next_sync or ends:
             self._sync(partial(self._synced, ends))

@@ -16,6 +16,7 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt._checks import check_choice, check_duration
+from lightning_dopt._earlier import defaults
 from lightning_dopt._part import as_part
 from lightning_dopt._random import key
 from lightning_dopt.lightning import (
@@ -121,6 +122,8 @@ class AtSite(BaseStrategy):
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
         """The number that the run has given this site's name, from the hooks ``prepare_data`` and ``setup`` on."""
+        self.began_earlier = False
+        """Whether the run began with the ``slow_link`` of 0.1.0, which it keeps."""
         self._rounds: SiteRounds | None = None
         self._undo_watch: Callable[[], None] | None = None
         self._trial: tempfile.TemporaryDirectory[str] | None = None
@@ -156,7 +159,7 @@ class AtSite(BaseStrategy):
         leader, entries = Leader(self.timeout, self._is_signaled), []
         self._rounds = rounds = SiteRounds(trainer, self.between, leader, self._run)
 
-        async def enter() -> int:
+        async def enter() -> tuple[int, bool]:
             options = replace(self.site_options, secret=os.environ.get(SECRET))
             url = self.url
             if trainer.fast_dev_run:
@@ -165,9 +168,13 @@ class AtSite(BaseStrategy):
                 rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
             store = open_store(url, self.store_options)
             entries.append(await joining.enter(store, options, self.between, rank_zero_warn, say=rank_zero_info))
-            return entries[0].number
+            return entries[0].number, entries[0].began_earlier
 
-        self.site_number = self._run(enter)
+        self.site_number, self.began_earlier = self._run(enter)
+        if self.began_earlier:
+            rounds.plan = defaults.of_format(3, self.between)
+            if self.is_global_zero:
+                defaults.say_continues(rounds.plan, self.between)
         rounds.entry = entries[0] if entries else None
         rounds.loaders = SiteLoaders(self.site_number, self.site_options.shares)
         self._undo_watch = rounds.loaders.watch(trainer)
@@ -264,6 +271,8 @@ class AtSite(BaseStrategy):
         if rounds is not None:
             if rounds.active:
                 rounds.tensors.hide(agree=False)
+            if rounds.masks is not None:
+                rounds.masks.close()
             rounds.leave()
             rounds.leader.close(self.interrupted)
             self._trainer.callbacks[:] = [c for c in self._trainer.callbacks if c is not rounds]

@@ -45,8 +45,8 @@ class CausalLM(WholeRun):
     Args:
         name: A model on the hub, or a folder that ``save_pretrained`` has written.
         lora: The rank of LoRA adapters in all linear layers of the blocks; 0 trains all weights.
-        lr: The highest learning rate of AdamW; ``None`` means 1e-4. With LoRA it means 1e-3, and twice that for sites
-            and for several replicas under ``slow_link``. It is a hundredth for SGD under a strategy without gradients.
+        lr: The highest learning rate of AdamW; ``None`` means 1e-4. With LoRA it means 1e-3. It is a hundredth for SGD
+            under a strategy without gradients.
         warmup: The share of the steps in which the learning rate rises; it then falls linearly to 0.
         weight_decay: Of matrices.
         dtype: Of the pretrained weights; ``"bfloat16"`` halves their memory and needs LoRA, whose weights stay float32.

@@ -1,0 +1,83 @@
+"""What is a second machine worth? The final loss of one machine, DDP and ``slow_link``, each at its best learning rate.
+
+``python -m benchmarks.second_machine [JOB ...]`` takes about an hour on two cores. ``DOPT_BENCHMARK_DATA`` names a folder with Tiny
+Shakespeare and 12,000 pictures of CIFAR-10, see ``jobs.py``. Runs that ``docs/results/second_machine.json`` holds are not repeated.
+
+Rates are a factor of two apart. The search begins with three, and goes on until the best has a worse one on each side.
+``slow_link`` is pinned to the rung that fits 20 Mbit/s and this processor, so that all its rates and seeds have the same.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import warnings
+from functools import partial
+
+import torch
+
+from benchmarks import tables, whole_runs
+from benchmarks.second_machine import report, runs
+from benchmarks.second_machine.jobs import JOBS
+from lightning_dopt.ladder import Rung
+
+RESULTS = tables.RESULTS / "second_machine.json"
+
+
+def loss(name: str, rung: Rung, method: str, ranks: int, doublings: int, seed: int = 0) -> float:
+    """Return the loss of a run at ``2 ** doublings`` times the job's first rate, from the file if it is there."""
+    job = JOBS[name]
+    rate = job.rate * 2.0**doublings
+    key = report.key(name, method, ranks, rate, seed, rung)
+    if key not in whole_runs.read(RESULTS):
+        found = runs.apart(runs.train, job, method, ranks, rate, seed, rung)
+        print(f"  {key}: {found:.4f}", flush=True)
+        whole_runs.keep(RESULTS, {key: {"loss": round(found, 4) if math.isfinite(found) else None}})
+    return whole_runs.read(RESULTS)[key]["loss"] or math.inf
+
+
+def tuned(name: str, rung: Rung, method: str, ranks: int, around: int = 0) -> int:
+    """Return the doublings of the best rate."""
+    at = partial(loss, name, rung, method, ranks)
+    while (best := min((around, around - 1, around + 1), key=at)) != around:
+        around = best
+    return around
+
+
+def measure(name: str, ranks: int) -> None:
+    """Tune the three methods, and repeat their best runs with more seeds."""
+    print(f"{name}, {ranks} ranks", flush=True)
+    JOBS[name].data()
+    key = report.rung_key(name, ranks)
+    if key not in whole_runs.read(RESULTS):
+        whole_runs.keep(RESULTS, {key: runs.apart(runs.rung_of, JOBS[name], ranks)._asdict()})
+    rung = Rung(**whole_runs.read(RESULTS)[key])
+    ddp = tuned(name, rung, "ddp", ranks)
+    best = [
+        ("ddp", ranks, ddp),
+        ("slow_link", ranks, ddp),
+        ("slow_link", ranks, tuned(name, rung, "slow_link", ranks, ddp)),
+    ]
+    best += [("ddp", 1, tuned(name, rung, "ddp", 1, ddp))]
+    best += [("slow_link", 1, best[-1][2])] if ranks == 2 else []
+    for seed in range(JOBS[name].seeds if ranks == 2 else 1):
+        for run in best:
+            loss(name, rung, *run, seed)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("jobs", nargs="*", metavar="JOB[:RANKS]", default=report.ROWS, help=", ".join(JOBS))
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # they can triple the time of a step
+    logging.disable(logging.INFO)
+    warnings.simplefilter("ignore")
+    for row in parser.parse_args().jobs:
+        name, _, ranks = row.partition(":")
+        measure(name, int(ranks or 2))
+    tables.write()
+
+
+if __name__ == "__main__":
+    main()

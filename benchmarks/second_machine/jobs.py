@@ -1,0 +1,209 @@
+"""The jobs on which one machine, DDP and ``slow_link`` are compared: model, batches, loss and learning rates."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from recipes.llm import ByteGPT, TextFolder
+
+Batch = tuple[Tensor, Tensor]
+"""Inputs and targets."""
+DATA = "DOPT_BENCHMARK_DATA"
+"""Variable with the folder of ``tinyshakespeare/input.txt`` and ``cifar10_12k/cifar10_12k.npz``."""
+DISTILGPT2 = "distilbert/distilgpt2"
+
+
+@dataclass(frozen=True)
+class Job:
+    """A model and its data.
+
+    Attributes:
+        title: Name in tables.
+        model: Creates the model, which maps inputs to logits.
+        data: Returns all training and all validation samples.
+        batch_size: Samples per rank and step.
+        steps: Optimizer steps.
+        rate: The learning rate at which the search begins.
+        seeds: Number of seeds that are run at the best rate.
+        unseen: Whether the job had no part in choosing the defaults of ``slow_link``.
+        optimizer: ``"adamw"``, ``"sgd"`` or ``"muon"``.
+        sorted_by_target: Whether each rank has its own stretch of the samples, sorted by class.
+        bf16: Whether steps run under autocast.
+    """
+
+    title: str
+    model: Callable[[], nn.Module]
+    data: Callable[[], tuple[Batch, Batch]]
+    batch_size: int
+    steps: int
+    rate: float
+    seeds: int = 1
+    unseen: bool = False
+    optimizer: str = "adamw"
+    sorted_by_target: bool = False
+    bf16: bool = False
+
+    def indices(self, rank: int, ranks: int, seed: int) -> Tensor:
+        """Return the samples of a rank, shape (steps, batch_size). Ranks have disjoint shares, and repeat them if they must."""
+        (_, targets), _ = self.data()
+        generator = torch.Generator().manual_seed(seed)
+        order = torch.randperm(len(targets), generator=generator)
+        if self.sorted_by_target:
+            order = order[targets[order].argsort(stable=True)]
+        own = order.chunk(ranks)[rank]
+        needed = self.steps * self.batch_size
+        epochs = [own[torch.randperm(len(own), generator=generator)] for _ in range(math.ceil(needed / len(own)))]
+        return torch.cat(epochs)[:needed].view(self.steps, -1)
+
+    def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean cross entropy of a batch."""
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
+            logits = model(inputs)
+        return functional.cross_entropy(logits.float().flatten(0, -2), targets.flatten())
+
+    def training_loss(self, model: nn.Module, samples: Tensor) -> Tensor:
+        """Return the loss of the training samples with these indices."""
+        (inputs, targets), _ = self.data()
+        return self.loss(model, inputs[samples], targets[samples])
+
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module) -> float:
+        """Return the loss on all validation samples."""
+        _, (inputs, targets) = self.data()
+        model.eval()
+        batches = zip(inputs.split(8 * self.batch_size), targets.split(8 * self.batch_size), strict=True)
+        total = sum(float(self.loss(model, x, y)) * len(y) for x, y in batches)
+        model.train()
+        return total / len(targets)
+
+    def factor(self, step: int) -> float:
+        """Return the factor on the learning rate: a tenth of the steps warm up, then a cosine falls to a tenth."""
+        warmup = self.steps // 10
+        if step < warmup:
+            return (step + 1) / warmup
+        return 0.55 + 0.45 * math.cos(math.pi * (step - warmup) / (self.steps - warmup))
+
+    def make_optimizer(self, weights: list[Tensor], rate: float) -> torch.optim.Optimizer:
+        """Create the inner optimizer; matrices decay."""
+        if self.optimizer == "sgd":
+            return torch.optim.SGD(weights, rate, momentum=0.9)
+        if self.optimizer == "muon":
+            return torch.optim.Muon([p for p in weights if p.dim() == 2], rate, adjust_lr_fn="match_rms_adamw")
+        groups = [
+            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": 0.1},
+            {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
+        ]
+        return torch.optim.AdamW(groups, rate, betas=(0.9, 0.95), fused=True)
+
+
+def _file(name: str) -> Path:
+    if DATA not in os.environ:
+        raise SystemExit(f"set {DATA} to the folder that holds {name}")
+    return Path(os.environ[DATA], name)
+
+
+def _windows(tokens: Tensor, context: int, most: int | None = None) -> Batch:
+    windows = tokens.long().unfold(0, context + 1, context)
+    if most is not None:
+        windows = windows[:: max(1, len(windows) // most)][:most]
+    return windows[:, :-1], windows[:, 1:]
+
+
+@functools.cache
+def _python_sources(context: int) -> tuple[Batch, Batch]:
+    folder = TextFolder(context=context, max_bytes=4_000_000, val_fraction=0.006)
+    folder.setup("fit")
+    train, val = (loader.dataset.text for loader in (folder.train_dataloader(), folder.val_dataloader()))
+    return _windows(train, context), _windows(val, context)
+
+
+@functools.cache
+def _shakespeare() -> tuple[Batch, Batch]:
+    """The last tenth of the text is held out."""
+    from transformers import AutoTokenizer
+
+    text = _file("tinyshakespeare/input.txt").read_text()
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(DISTILGPT2)(text, verbose=False)["input_ids"])
+    cut = len(tokens) * 9 // 10
+    return _windows(tokens[:cut], 32), _windows(tokens[cut:], 32, most=96)
+
+
+@functools.cache
+def _cifar() -> tuple[Batch, Batch]:
+    arrays = numpy.load(_file("cifar10_12k/cifar10_12k.npz"))
+
+    def part(name: str) -> Batch:
+        pictures = torch.from_numpy(arrays[f"{name}_images"]).permute(0, 3, 1, 2).contiguous()
+        return (pictures / 255 - 0.45) / 0.225, torch.from_numpy(arrays[f"{name}_labels"]).long()
+
+    return part("train"), part("test")
+
+
+class _Logits(nn.Module):
+    """A model of ``transformers`` as a function of tokens."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model.train()
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.model(input_ids=tokens, use_cache=False).logits
+
+
+def _distilgpt2(lora: int) -> nn.Module:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(DISTILGPT2, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
+    if lora:
+        config = LoraConfig(r=lora, lora_alpha=2 * lora, target_modules="all-linear", fan_in_fan_out=True)
+        model = get_peft_model(model, config)
+    return _Logits(model)
+
+
+def _resnet() -> nn.Module:
+    import timm
+
+    return timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
+
+
+def _vit() -> nn.Module:
+    from timm.models.vision_transformer import VisionTransformer
+
+    return VisionTransformer(img_size=32, patch_size=8, num_classes=10, embed_dim=64, depth=4, num_heads=2, mlp_ratio=2)
+
+
+def _convnet() -> nn.Module:
+    layers: list[nn.Module] = []
+    for before, after in ((3, 16), (16, 32), (32, 64), (64, 64)):
+        layers += [nn.Conv2d(before, after, 3, 2, 1, bias=False), nn.GroupNorm(4, after), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(256, 10))
+
+
+_GPT = functools.partial(ByteGPT, n_embd=144, context=64)
+_SMALL_GPT = functools.partial(ByteGPT, n_layer=2, n_head=2, n_embd=64, context=32)
+_SOURCES, _SHORT_SOURCES = functools.partial(_python_sources, 64), functools.partial(_python_sources, 32)
+_LORA, _WHOLE = functools.partial(_distilgpt2, 8), functools.partial(_distilgpt2, 0)
+
+JOBS = {
+    "gpt": Job("the GPT of `make run`", _GPT, _SOURCES, 8, 400, 3e-3),
+    "small_gpt": Job("a smaller GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
+    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3),
+    "long_gpt": Job("the smaller GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
+    "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
+    "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4, unseen=True),
+    "vit": Job("a small ViT, CIFAR-10", _vit, _cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
+    "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
+    "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
+    "muon": Job("the smaller GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon", unseen=True),
+}
