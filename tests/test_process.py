@@ -15,7 +15,7 @@ AT_IMPORT = {"saving.pl_load"}
 AFTER_FITS = AT_IMPORT | {
     "_CheckpointConnector._select_ckpt_path",
     "_CheckpointConnector.resume_start",
-    *(f"DTensor.{name}" for name in ("item", "__float__", "__int__", "__bool__", "data")),
+    *(f"DTensor.{name}" for name in ("item", "__float__", "__int__", "__bool__", "data", "__setitem__")),
 }
 
 

@@ -182,6 +182,23 @@ def before_assignment(assign: Callable[[Any, Any], bool]) -> None:
     DTensor.data = property(usual.__get__, write)  # type: ignore[assignment]
 
 
+def before_item_assignment(write: Callable[[Any, Any, Any], bool]) -> None:
+    """Pass ``tensor[key] = value`` on every sharded tensor to ``write``; torch gets those for which it returns ``False``.
+
+    ``__getitem__`` must stay as it is: with one of its own, a DTensor would be a sequence to ``torch.tensor([...])``.
+    """
+    from torch.distributed.tensor import DTensor
+
+    cls: Any = DTensor
+    usual = cls.__setitem__
+
+    def set_item(tensor: Any, key: Any, value: Any) -> None:
+        if not write(tensor, key, value):
+            usual(tensor, key, value)
+
+    cls.__setitem__ = set_item
+
+
 def set_shard(parameter: Any, shard: Tensor, group: Any | None) -> None:
     """Give a sharded parameter other memory, and tell its group of ``fully_shard``, if it has one."""
     parameter._local_tensor = shard

@@ -64,6 +64,8 @@ These changes count as training, so that an outer step multiplies them:
 * through `.data`, or within 16 steps of another in-place operation: less than a row or a column, or less than twice a step;
 * writes in `on_before_optimizer_step`; and in the forward pass, with stages, shards, corrections or an optimizer of another package.
 
+On a sharded weight, write `p[k] = x`: `p[k].zero_()` changes only a copy that torch has gathered, and is not noticed.
+
 ## Patches
 
 Signal handlers and the types that `torch.load(weights_only=True)` takes are as they were after the import and after `fit`, except that
@@ -74,7 +76,7 @@ These patches remain:
 |---|---|---|
 | the import | Lightning's `saving.pl_load` | `load_from_checkpoint` of this package's checkpoints and of folders of shards |
 | the first strategy | `_CheckpointConnector._select_ckpt_path`, `resume_start` | this package's strategies: ranks agree on the checkpoint |
-| the first `ShardedStrategy` | `DTensor.item`, `__float__`, `__int__`, `__bool__`, `data` | its modules: numbers are those of whole weights, and `p.data = x` replaces the shard |
+| the first `ShardedStrategy` | `DTensor.item`, `__float__`, `__int__`, `__bool__`, `data`, `__setitem__` | its modules: numbers are those of whole weights; `p.data = x` and `p[k] = x` reach the shards |
 | a split by tensor or experts | DTensor's rule for `detect_anomaly` | calls that torch would refuse |
 | a split of fused matrices | how distributed checkpoints save and load a DTensor | strided shards on a mesh of one dimension |
 

@@ -55,6 +55,11 @@ def running(module: nn.Module) -> Iterator[None]:
         _private.forget_meshes()
 
 
+def is_guarded(mesh: Any) -> bool:
+    """Whether a mesh is that of a guarded module."""
+    return id(mesh) in _MESHES or mesh in _RUNNING
+
+
 def explain(error: BaseException) -> None:
     """Give torch's error for an operation on shards and whole tensors a text that says what to do."""
     if _private.mixes_tensors(error):
@@ -128,8 +133,7 @@ def _complete_numbers() -> None:
 
 def _completed(tensor: Any) -> Any:
     mesh = tensor.device_mesh
-    ours = id(mesh) in _MESHES or mesh in _RUNNING
-    if not ours or tensor.numel() != 1 or all(place.is_replicate() for place in tensor.placements):
+    if not is_guarded(mesh) or tensor.numel() != 1 or all(place.is_replicate() for place in tensor.placements):
         return tensor
     wait_or_refuse("a number from shards", mesh.get_group(mesh.ndim - 1))
     whole_number = tensor.detach().full_tensor()

@@ -45,6 +45,7 @@ from lightning_dopt.strategies.base.whole import around_loops, wait_for_all
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.sharded import _lightning, folders, guards, start
 from lightning_dopt.strategies.sharded.checkpoints import ShardedCheckpoints
+from lightning_dopt.strategies.sharded.indexing import allow_indexing
 from lightning_dopt.strategies.sharded.nodes import NodeReplicas
 from lightning_dopt.strategies.sharded.splits import check_split, refuse_gathering
 from lightning_dopt.strategies.sharded.steps import ShardedSteps
@@ -250,6 +251,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         refuse_mixed_dtypes(module)
         guards.guard(module)
         allow_assignment(module)
+        allow_indexing()
         self._hooks.restore(module)
         self._patches = _lightning.after_evaluation(trainer, self._calls.free)
         self._patches.enter_context(_lightning.after_last_batch(trainer, self._finish_batches))
