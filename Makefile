@@ -19,7 +19,7 @@ PYTEST := -m pytest -raR
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice projects chaos clean
+.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice projects chaos clean
 
 install: $(STAMP)
 
@@ -29,14 +29,25 @@ $(STAMP): pyproject.toml constraints.txt
 	$(BIN)/python $(INSTALL) -c constraints.txt -e '.[recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,test,lint,docs]'
 	touch $(STAMP)
 
-run: $(STAMP)  ## train a small language model with slow_link and with DDP, side by side
+run: $(STAMP)  ## train a small language model with slow_link, with DDP and on one machine, side by side
 	$(BIN)/python -m recipes.demo
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
 
-test: $(STAMP)  ## the whole test suite, but for the tests that download a model
-	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
+SUITE = OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
+
+test: $(STAMP)  ## cheap cases, a fit and resume of each family, the main job in small, frozen checkpoints; torch is unpatched
+	SHORTCUTS=0 $(SUITE) --part quick
+
+test-rest: $(STAMP)  ## all that `make test` leaves out, but for the tests that download a model
+	$(SUITE) --part rest
+
+test-all: $(STAMP)  ## both in one run
+	$(SUITE)
+
+costs: $(STAMP)  ## the same, and write tests/costs.json, which selects the cases of `make test`
+	$(SUITE) --write-costs
 
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained --ignore tests/recipes/test_main_job.py

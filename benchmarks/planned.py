@@ -26,7 +26,8 @@ from typing import Any
 from benchmarks.tables import RESULTS, Table
 
 FILE = RESULTS / "planned.json"
-FIXED = ("ddp", "compressed_ddp()", "powersgd()", "slow_link(sync_every=8)", "lo_fi()")
+SLOW_LINK = "slow_link(sync_every=8, fragments=4, overlap=2, bits=4)"
+FIXED = ("ddp", "compressed_ddp()", "powersgd()", SLOW_LINK, "lo_fi()")
 LINKS = (1000, 100, 20)
 TOLERANCES = (0.03, 0.01, 0.05)
 """A method has arrived at this much above DDP's final loss. The first counts; the others show how much depends on it."""

@@ -48,7 +48,7 @@ def recipe(name: str, pictures: str, seed: int) -> tuple[LightningModule, Any]:
 
 
 def strategy_of(call: str, **options: Any) -> Any:
-    """Create the strategy of a call. The recipes know ``slow_link`` by its class, and double their learning rate for it."""
+    """Create the strategy of a call."""
     method, arguments = parsed(call)
     if method == "planned":
         return dopt.PlannedStrategy(**options)

@@ -8,13 +8,9 @@ from typing import Any
 from benchmarks.tables import Table, stored
 
 Run = dict[str, Any]
-MODELS = {"llm": "distilgpt2 with LoRA", "vision": "ResNet-18, pretrained"}
-TWO_NODES = "two emulated nodes on two CPU cores"
 SIMULATED = "CPU, simulated ranks"
 THREE_SEEDS = "mean and standard deviation of three seeds"
 EPYC = "two virtual cores of an AMD EPYC, Debian's Python 3.11"
-BUSY = 4.0
-"""Load average on two cores above which the wall time of a run says more about the machine than about the method."""
 
 
 def _megabytes(count: float) -> str:
@@ -23,62 +19,6 @@ def _megabytes(count: float) -> str:
 
 def _against(loss: float, baseline: float) -> str:
     return "" if loss == baseline else f"{100 * (loss / baseline - 1):+.1f} %"
-
-
-def _last_loss(run: Run) -> float:
-    return run["validations"][-1]["val/loss"]
-
-
-def _whole_run(run: Run) -> list[object]:
-    """Return the cells for ``WHOLE_RUN``."""
-    last = run["validations"][-1]
-    accuracy = f", accuracy {100 * last['val/acc']:.1f} %" if "val/acc" in last else ""
-    seconds = f"{run['seconds']:,.0f} s" if run["load"] <= BUSY else "not comparable"
-    counted = None if None in run["counted"] else _megabytes(max(run["counted"]))
-    return [
-        run["steps"],
-        f"{last['val/loss']:.3f}{accuracy}",
-        _megabytes(max(run["sent"])),
-        counted,
-        seconds,
-        run["load"],
-    ]
-
-
-WHOLE_RUN = ["steps", "validation loss", "sent by a node", "`comm/total_bytes`", "wall time", "load"]
-
-
-def finetune(runs: dict[str, Run] | None = None) -> Table:
-    """Both fine-tuning recipes behind a slow link."""
-    rows = []
-    for name, run in (runs or stored("finetune")).items():
-        recipe, method = name.split()
-        rows.append([MODELS[recipe], f"`{method}`", *_whole_run(run)])
-    command = "python -m benchmarks.finetune --pictures FOLDER"
-    return Table(["model", "strategy", *WHOLE_RUN], rows, command, TWO_NODES, "one run each")
-
-
-def small_gpt(runs: dict[str, Run] | None = None) -> Table:
-    """The runs of the README's picture."""
-    rows = [
-        [f"`{name.removesuffix('_longer')}`", *_whole_run(run)] for name, run in (runs or stored("slow_link")).items()
-    ]
-    return Table(["strategy", *WHOLE_RUN], rows, "python -m benchmarks.slow_link", TWO_NODES, "one run each")
-
-
-def headline() -> Table:
-    """Loss and total bytes of the whole runs, for the README."""
-    tuned, gpt = stored("finetune"), stored("slow_link")
-    pairs = {title: (tuned[f"{recipe} ddp"], tuned[f"{recipe} slow_link"]) for recipe, title in MODELS.items()}
-    pairs["small GPT from random weights"] = (gpt["ddp"], gpt["slow_link"])
-    rows = []
-    for title, pair in pairs.items():
-        losses = [f"{_last_loss(run):.2f}" for run in pair]
-        sent = [f"{max(run['sent']) / 1e6:,.0f} MB" for run in pair]
-        rows.append([f"{title}, {pair[0]['steps']} steps", *losses, *sent])
-    columns = ["run", "loss, DDP", "loss, `slow_link`", "sent, DDP", "sent, `slow_link`"]
-    command = "python -m benchmarks.finetune --pictures FOLDER; python -m benchmarks.slow_link"
-    return Table(columns, rows, command, TWO_NODES, "one run each")
 
 
 def _repeated(file: str) -> dict[str, list[Run]]:

@@ -22,11 +22,14 @@ NODES = 2
 Result = dict[str, Any]
 
 
-def fit(options: Sequence[str], mbit: float, ms: float = 0.0) -> Result:
-    """Run ``dopt fit`` with these options.
+def fit(
+    options: Sequence[str], mbit: float, ms: float = 0.0, nodes: int = NODES, changes: Sequence[tuple[int, float]] = ()
+) -> Result:
+    """Run ``dopt fit`` with these options; ``changes`` has steps after which the links take another speed.
 
     Returns:
-        ``seconds`` of the whole command, of which ``start_seconds`` came before the first step; ``sent``, the bytes of each
+        ``seconds`` of the whole command, of which ``start_seconds`` came before the first step, and ``step_seconds`` between
+        that and the end of the last; ``rungs`` of ``slow_link`` with their first steps; ``sent``, the bytes of each
         node's interface; ``counted``, each rank's ``comm/total_bytes``; ``validations`` with their seconds since the start;
         and ``load``, the machine's mean load average during the run, which tells whether times are those of a quiet machine.
 
@@ -35,16 +38,16 @@ def fit(options: Sequence[str], mbit: float, ms: float = 0.0) -> Result:
     """
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.json")
-        nodes = behind_links(NODES, mbit, ms, more=[f"--disks={folder}/disks", f"--report={report}"])
-        progress = {"class_path": "benchmarks.progress.Progress", "init_args": {"folder": folder}}
-        command = [*nodes, sys.executable, "-m", "lightning_dopt_command", "fit", *options]
-        command += [f"--trainer.num_nodes={NODES}", "--trainer.devices=1", "--trainer.accelerator=cpu"]
+        launch = behind_links(nodes, mbit, ms, more=[f"--disks={folder}/disks", f"--report={report}"])
+        progress = {"class_path": "benchmarks.progress.Progress", "init_args": {"folder": folder, "mbit": changes}}
+        command = [*launch, sys.executable, "-m", "lightning_dopt_command", "fit", *options]
+        command += [f"--trainer.num_nodes={nodes}", "--trainer.devices=1", "--trainer.accelerator=cpu"]
         command += [f"--trainer.callbacks+={json.dumps(progress)}", "--trainer.enable_progress_bar=false"]
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
         begun = time.time()
         load = _wait(subprocess.Popen(command, env=environment))
         nodes_said = json.loads(report.read_text())
-        ranks = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(NODES)]
+        ranks = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(nodes)]
     for validation in ranks[0]["validations"]:
         validation["seconds"] = round(validation.pop("time") - begun, 1)
     return {
@@ -52,6 +55,8 @@ def fit(options: Sequence[str], mbit: float, ms: float = 0.0) -> Result:
         "trained": ranks[0]["trained"],
         "seconds": round(nodes_said["seconds"], 1),
         "start_seconds": round(ranks[0]["begun"] - begun, 1),
+        "step_seconds": round(max(rank["last_step"] - rank["begun"] for rank in ranks), 2),
+        "rungs": ranks[0]["rungs"],
         "sent": nodes_said["sent"],
         "counted": [rank["counted"] for rank in ranks],
         "load": round(load, 1),

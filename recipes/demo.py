@@ -1,7 +1,7 @@
-"""``python -m recipes.demo``: one small language model, trained twice on two processes, with ``slow_link`` and with DDP.
+"""``python -m recipes.demo``: one small language model, trained on one process, and on two with ``slow_link`` and with DDP.
 
-Both runs see the same batches in the same order from the same start; what differs is what the two processes tell each
-other. Ends with a table and a report under ``runs/demo``. Needs no download: the text is Python's standard library.
+The runs on two processes see the same batches in the same order from the same start; what differs is what the processes tell
+each other. Ends with a table and a report under ``runs/demo``. Needs no download: the text is Python's standard library.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ class Run:
         return OUT / self.name
 
 
-def train(name: str, extra: list[str]) -> Run:
-    """Train ``recipes/llm/NAME.yaml`` in a process of its own and read what it logged.
+def train(name: str, extra: list[str], config: str | None = None) -> Run:
+    """Train ``recipes/llm/NAME.yaml``, or that of ``config``, in a process of its own and read what it logged.
 
     Raises:
         SystemExit: the training failed, with its status.
     """
     run = Run(name)
     shutil.rmtree(run.folder, ignore_errors=True)
-    command = [sys.executable, "-m", "lightning_dopt.cli", "fit", "-c", f"llm/{name}"]
+    command = [sys.executable, "-m", "lightning_dopt.cli", "fit", "-c", f"llm/{config or name}"]
     command += [f"--trainer.logger.init_args.save_dir={OUT}", f"--trainer.logger.init_args.name={name}"]
     command += [*SMALL, "--trainer.callbacks+=lightning_dopt.callbacks.CommReport", *extra]
     print(f"\n$ dopt {' '.join(command[3:])}", flush=True)
@@ -132,11 +132,11 @@ def count_bytes(ours: Run, ddp: Run) -> None:
         else:
             run.bytes_per_worker = max(run.sent.values())
         startup = run.wall_seconds - run.steps * run.step_seconds
-        run.slow_link_seconds = startup + told.seconds + link.transfer(max(0, run.bytes_per_worker - told.bytes[0]))
+        run.slow_link_seconds = startup + told.total_seconds
 
 
-def table(ours: Run, ddp: Run) -> str:
-    """The comparison."""
+def table(ours: Run, ddp: Run, alone: Run | None = None) -> str:
+    """The comparison, with a column for one process if that is given."""
     mbit, ms = SLOW_LINK
     rows = [
         ("", ours.name, "DDP"),
@@ -146,6 +146,10 @@ def table(ours: Run, ddp: Run) -> str:
         (f"over {mbit:g} Mbit/s, {ms:g} ms (forecast)", _duration(ours), _duration(ddp)),
     ]
     lines = [f"{a:<36}{b:>16}{c:>16}" for a, b, c in rows]
+    if alone is not None:
+        seconds = alone.wall_seconds
+        cells = "one machine", f"{alone.val_loss:.3f}", "0 MB", f"{seconds:.0f} s", f"{seconds / 60:.1f} min"
+        lines = [f"{line}{cell:>16}" for line, cell in zip(lines, cells, strict=True)]
     ratio = ddp.bytes_per_worker / ours.bytes_per_worker
     apart = 100 * (ours.val_loss / ddp.val_loss - 1)
     lines += [
@@ -161,20 +165,26 @@ def _duration(run: Run) -> str:
 
 
 def main(extra: list[str]) -> None:
-    """Train twice, compare, and save what was found; options are handed on to both trainings."""
+    """Train three times, compare, and save what was found; options are handed on to all trainings."""
     from lightning_dopt.cli.report import report
 
     OUT.mkdir(parents=True, exist_ok=True)
-    print(f"Training a byte-level GPT on the Python standard library, {WORKERS} processes, twice: slow_link, then DDP.")
+    print(
+        f"Training a byte-level GPT on the Python standard library: {WORKERS} processes with slow_link and DDP, then one."
+    )
     ours, ddp = train("slow_link", extra), train("ddp", extra)
+    alone = train("alone", [*extra, "--trainer.devices=1", "--trainer.strategy=auto"], "ddp")
     count_bytes(ours, ddp)
-    print(f"\n{table(ours, ddp)}\n")
-    (OUT / "results.json").write_text(json.dumps([asdict(run) for run in (ours, ddp)], indent=1) + "\n")
+    print(f"\n{table(ours, ddp, alone)}\n")
+    (OUT / "results.json").write_text(json.dumps([asdict(run) for run in (ours, ddp, alone)], indent=1) + "\n")
     print(f"Numbers: {OUT / 'results.json'}")
     mbit, ms = SLOW_LINK
     options = [f"--mbit={mbit}", f"--ms={ms}", f"-o={OUT / 'report.html'}"]
     try:
-        print("Loss against steps, bytes and time:", report([str(ours.folder), str(ddp.folder), *options]))
+        print(
+            "Loss against steps, bytes and time:",
+            report([str(ours.folder), str(ddp.folder), str(alone.folder), *options]),
+        )
     except ImportError as error:
         print(f"A page with the curves {error}")
     print(f"Over an emulated link: dopt slow -n 2 --mbit {mbit:g} --ms {ms:g} -- dopt fit -c llm/slow_link")

@@ -31,7 +31,7 @@ from lightning.fabric.plugins.environments import lightning as lightning_environ
 from torch.utils.data import BatchSampler, DataLoader
 
 from lightning_dopt import ProcessGroupWorld
-from tests.support import startup
+from tests.support import parts, startup
 from tests.support.cost import Cost
 from tests.support.full import FULL
 from tests.support.ports import free_port
@@ -47,39 +47,26 @@ torch.set_num_threads(1)
 torch.zeros(1, requires_grad=True).sum().backward()
 
 
-LONG = """
-failure strategies docs engine_invariants gossip_memories recipes_run bilevel systems requeue plans device_table
-compress_compiled trainer_pipeline chaos budgets cli resume_parts lost_peers recipes_gossip compressed_gradients
-restart_points notebooks row_stochastic trainer_resume corrections comm_health topology_contract compress worlds
-sharded_strategy gossip async_local federated devices device_rules stiefel elastic topology_weights namespaces sharded
-trainer_checkpoints asynchronous_processes sharded_nodes leave_out trainer_evaluation pipeline_torch lowrank two_sites
-trainer_local_learning trainer_gossip places trainer_own_steps trainer_strategies wire trainer_steps recipes_federated
-trainer_compression trainer_zeroth_order transport gpu_program readme trainer_bilevel trainer_pipeline_models
-"""
-"""Long files and those that start processes, in this order: a worker that got one last would keep all others waiting.
-
-Files that mostly wait for timeouts alternate with files that compute, so that no core is idle.
-"""
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cost", type=int, default=0, metavar="N", help="print the N files and tests with most CPU time")
+    parser.addoption("--part", choices=parts.PARTS, help="run the cases of `make test`, or all others")
+    parser.addoption("--write-costs", action="store_true", help="write tests/costs.json, which selects the parts")
     parser.addoption("--all-extras", action="store_true", help="fail instead of skipping if a package is missing")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Parallel workers take files in the order of :data:`LONG`, not those with the most tests first."""
+    """Parallel workers take files in the order of the collection, not those with the most tests first."""
     config.option.loadscopereorder = False
     if config.getoption("cost"):
         config.pluginmanager.register(Cost(config.getoption("cost")))
+    if config.getoption("write_costs") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(parts.Writer())
     if config.getoption("all_extras"):
         pytest.importorskip = lambda name, *_, **__: importlib.import_module(name)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files of :data:`LONG` come first."""
-    places = {f"test_{name}": place for place, name in enumerate(LONG.split())}
-    items.sort(key=lambda item: places.get(item.path.stem, len(places)))
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    parts.select(config, items)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint docs, test, wheel, oldest-slice, unpatched pretrained]
+        targets: [lint docs, test, test-rest, wheel, oldest-slice, unpatched pretrained]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -30,7 +30,7 @@ jobs:
       - name: Allow the user namespaces that `dopt slow` needs
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - name: Install the S3 server for the tests of shared buckets
-        if: matrix.targets == 'test'
+        if: startsWith(matrix.targets, 'test')
         run: |
           "$CONDA/bin/conda" create -q -y -p "$RUNNER_TEMP/weed" --override-channels -c conda-forge seaweedfs
           echo "DOPT_WEED=$RUNNER_TEMP/weed/bin/weed" >> "$GITHUB_ENV"

@@ -121,7 +121,7 @@ FINE_TUNING = {
         0.0, 0.06, 0.092, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
     ),
 }
-"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned`` and ``benchmarks.finetune``."""
+"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned``."""
 
 FREE_STEPS = 16
 """Length of the rounds up to which ``slow_link`` in four bits ended at or below DDP's loss."""

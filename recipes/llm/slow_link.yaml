@@ -1,4 +1,4 @@
-# The method to take over a slow link: streaming DiLoCo in four bits, sent while training continues.
+# The method to take over a slow link: isotropic changes in a few bits, in rounds that fit the link.
 # Command:   dopt fit -c recipes/llm/slow_link.yaml
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 1 min
@@ -16,7 +16,7 @@ trainer:
     init_args: {save_dir: runs, name: llm_slow_link}
   strategy:
     class_path: lightning_dopt.SlowLinkStrategy
-    init_args: {sync_every: 8, evaluate: anchor}  # validations and checkpoints send nothing
+    init_args: {evaluate: anchor}  # validations and checkpoints send nothing
 model:
   class_path: lightning_dopt.recipes.llm.ByteGPT
   init_args: {n_layer: 4, n_head: 4, n_embd: 144, context: 64, lr: 3.0e-3, warmup_steps: 40}

@@ -373,7 +373,8 @@ def test_replans_keep_ranks_together_and_lose_nothing(name: str) -> None:
         seen.append([choice(c) for c in gradient_channels(run)])
         assert all(mine == seen[-1][0] for mine in seen[-1])
     first, last = seen[0][0], seen[-1][0]
-    assert first == seen[1][0][:] if CODECS[name].every > 2 else True  # type: ignore[attr-defined]
+    if CODECS[name].every > 2:  # type: ignore[attr-defined]
+        assert first == seen[1][0]
     assert last != first
     assert len(set(last)) > 1, "unequal tensors, unequal settings"
     x = stacked(run)

@@ -1,0 +1,49 @@
+"""``make test`` and ``make test-rest`` share no case, and leave none out."""
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support import parts
+
+ROOT = Path(__file__).parents[1]
+
+
+def case(nodeid, marks=(), fixtures=()):
+    path = ROOT / nodeid.partition("::")[0]
+    return SimpleNamespace(
+        nodeid=nodeid, path=path, fixturenames=fixtures, get_closest_marker=lambda name: name in marks
+    )
+
+
+def selected(part, items):
+    items, hook = list(items), SimpleNamespace(pytest_deselected=lambda items: None)
+    parts.select(SimpleNamespace(getoption=lambda _: part, hook=hook), items)
+    return [item.nodeid for item in items]
+
+
+def test_each_case_is_in_one_part(request):
+    items = [*request.session.items, *map(case, parts.costs())]
+    assert sorted(nodeid for part in parts.PARTS for nodeid in selected(part, items)) == sorted(selected(None, items))
+    assert len(selected(None, items)) == len(items)
+
+
+def test_ci_runs_every_part_once():
+    makefile, script = ((ROOT / name).read_text() for name in ("Makefile", ".ci/run"))
+    targets = re.findall(r"^make (test\S*)$", script, re.MULTILINE)
+    assert [re.search(rf"^{target}:.*\n.*--part (\w+)", makefile, re.MULTILINE)[1] for target in targets] == [
+        *parts.PARTS
+    ]
+
+
+def test_a_new_case_is_quick_unless_it_starts_ranks():
+    new = "tests/test_new.py::test_it"
+    found = [parts.part_of(each) for each in (case(new), case(new, ["trainer"]), case(new, fixtures=["ranks"]))]
+    assert found == ["quick", "rest", "rest"]
+
+
+@pytest.mark.parametrize("pattern", parts.ESSENTIAL)
+def test_essential_cases_exist(pattern):
+    assert any(re.match(f"tests/{pattern}", nodeid) for nodeid in parts.costs())
