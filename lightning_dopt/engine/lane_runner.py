@@ -15,6 +15,7 @@ from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.storage import Storage, parts
+from lightning_dopt.outer import Outer
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
@@ -64,6 +65,7 @@ class LaneRunner:
         self.holds = False
         """Whether the weights were overwritten, so that no change is sent and no result merged until all ranks start again."""
         self.last_step = 0
+        self._scales = normalized and not channel.world.continues
         self._lent = False  # whether the live tensors hold a message instead of weights
         self._at_rest = sync.apply == Blocking() or sync.apply == Blocking(order="cta")
         self.pull = sync.outer.pull if sync.outer is not None and sync.signal == "value" else 1.0
@@ -74,15 +76,19 @@ class LaneRunner:
             self.anchor = kept
         if sync.outer is not None:
             assert self.anchor is not None
-            replicas = channel.world.size // (sync.topology.site_size or 1)
-            outer = sync.outer.for_replicas(replicas) if normalized and not channel.world.continues else sync.outer
-            self.outer = OuterStep(outer, lane, self.anchor, storage, site, channel.label)
+            self.outer = OuterStep(self._for_run(sync.outer), lane, self.anchor, storage, site, channel.label)
+
+    def _for_run(self, outer: Outer) -> Outer:
+        replicas = self.channel.world.size // (self.sync.topology.site_size or 1)
+        return outer.for_run(replicas, self.sync.when.period or 1) if self._scales else outer
 
     def replace_sync(self, sync: Sync, channel: Channel) -> None:
         """Continue with another schedule, delay or compressor. Nothing may be in flight."""
         self.channel.join()
         channel.state.memory, channel.state.works_in = self.channel.state.memory, self.channel.state.works_in
         self.sync, self.channel = sync, channel
+        if self.outer is not None and sync.outer is not None:
+            self.outer.retune(self._for_run(sync.outer))
 
     @property
     def optimizer(self) -> torch.optim.Optimizer | None:

@@ -102,6 +102,8 @@ class LinkFitter:
 
     def after_send(self, step: int) -> None:
         """Begin the next turn."""
+        if not any(lane.flights for runner in self.runners for lane in runner.lanes):
+            self._travel.take()  # a plain average after written weights says nothing about a rung
         self.turns, self.next_step = self.turns + 1, step + self._rung.turn
         self._share(self._lap())
 

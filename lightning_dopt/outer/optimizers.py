@@ -34,8 +34,8 @@ class Outer(Part, ABC):
     def build(self, anchors: list[Tensor]) -> Optimizer:
         """Create the ``torch.optim`` optimizer of the anchor tensors."""
 
-    def for_replicas(self, replicas: int) -> Outer:
-        """Return the optimizer for the mean of so many replicas with a normalizing inner optimizer; usually itself."""
+    def for_run(self, replicas: int, sync_every: int) -> Outer:
+        """Return the optimizer for so many replicas and steps a round, if the inner optimizer normalizes; usually itself."""
         return self
 
     def as_sgd(self) -> tuple[float, float, bool] | None:
@@ -106,15 +106,18 @@ class Nesterov(SGD):
 
 
 class ScaledNesterov(Nesterov):
-    """Nesterov momentum with a gain ``lr / (1 - momentum)`` that grows with the number of replicas.
+    """Nesterov momentum with a gain ``lr / (1 - momentum)`` that grows with the number of replicas and the length of rounds.
 
     Adam, Muon and their kin divide by the noise of one replica's gradients, so the mean of ``n`` changes is shorter than DDP's step
-    by about ``sqrt(n)``. From two to eight replicas the momentum rises so that the gain grows by that factor. The gain stays that
-    of two replicas for SGD, for an engine that is not given its optimizers, and where the number of replicas may change.
+    by about ``sqrt(n)``. From two to eight replicas the momentum rises so that the gain grows by that factor. With rounds of more
+    than 8 steps the learning rate rises as their root, by up to 30 %, which makes up for their delay.
+
+    Both stay as given for SGD, which would diverge, for an engine that is not given its optimizers, and where the number of
+    replicas may change.
 
     Args:
-        lr: Outer learning rate. With ``Rebase``, more than the default resonates with an inner momentum of 0.9: on a quadratic loss
-            SGD then diverges, and Adam oscillates far from the optimum. Rounds of fewer than 8 steps need less.
+        lr: Outer learning rate for rounds of up to 8 steps. With ``Rebase``, more than the default resonates with an inner momentum
+            of 0.9: on a quadratic loss SGD then diverges, and Adam oscillates far from the optimum. Shorter rounds need less.
         momentum: Outer momentum for two replicas, in (0, 1).
 
     Raises:
@@ -124,11 +127,12 @@ class ScaledNesterov(Nesterov):
     def __init__(self, lr: float = 0.7, momentum: float = 0.7) -> None:
         super().__init__(lr, momentum)
 
-    def for_replicas(self, replicas: int) -> Outer:
-        """See :meth:`Outer.for_replicas`."""
+    def for_run(self, replicas: int, sync_every: int) -> Outer:
+        """See :meth:`Outer.for_run`."""
+        lr = self.lr * min(math.sqrt(max(sync_every, 8) / 8), 1.3)
         if replicas <= 2:
-            return self
-        return Nesterov(self.lr, 1.0 - (1.0 - self.momentum) / math.sqrt(min(replicas, 8) / 2))
+            return Nesterov(lr, self.momentum)
+        return Nesterov(lr, 1.0 - (1.0 - self.momentum) / math.sqrt(min(replicas, 8) / 2))
 
 
 class HeavyBall(SGD):

@@ -102,6 +102,16 @@ def test_for_adam_the_gain_grows_as_the_root_of_the_replicas(n, gain):
     assert simulation(n=n).engines[0].runners[0].lanes[0].optimizer.defaults["momentum"] == 0.7
 
 
+def test_for_adam_the_outer_learning_rate_follows_the_rung():
+    def rates(optimizer, link):
+        runners = simulation(link, optimizer=optimizer).run(12).engines[0].runners
+        return {round(lane.optimizer.param_groups[0]["lr"], 2) for runner in runners for lane in runner.lanes}
+
+    assert rates(torch.optim.Adam, SLOW) == {0.86}  # rounds of 12 steps
+    assert rates(torch.optim.Adam, dopt.Link(mbit=0.0002)) == {0.91}
+    assert rates(torch.optim.Adam, FAST) == rates(sgd, SLOW) == {0.7}
+
+
 def test_a_site_counts_as_one_replica_and_its_message_has_the_whole_turn():
     run = simulation(n=4, optimizer=torch.optim.Adam, within=2)
     lane = run.engines[0].runners[0].lanes[0]
