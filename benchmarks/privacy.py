@@ -87,7 +87,7 @@ def accuracies(seeds: int) -> dict[str, Any]:
 
 
 def with_known_draws(samples: int, batch: int, steps: int, noise: float, delta: float) -> list[str]:
-    """Epsilon as it was logged before 0.1.0, and for the median and the most used sample of the batches that its default seed drew."""
+    """Epsilon as logged before 0.1.0, and for the median and the most used sample of the batches that its default seed drew."""
     sampler, uses = PoissonSampler(range(samples), batch, seed=0), torch.zeros(samples)
     for step in range(steps):
         epoch, index = divmod(step, len(sampler) // batch)

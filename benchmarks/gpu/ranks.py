@@ -53,14 +53,16 @@ class Place:
     shares: bool = False
 
     def trainer(self, strategy: Any, **options: Any) -> L.Trainer:
-        """A Trainer without logger, bar, summary and, unless asked for, sanity check and checkpoints."""
+        """A Trainer without logger, summary and, unless asked for, bar, sanity check and checkpoints."""
         devices, nodes = (1, self.size) if self.shares else (self.size, 1)
         defaults: dict[str, Any] = {
             "accelerator": self.accelerator,
             "devices": devices,
             "num_nodes": nodes,
             "logger": False,
-            "enable_progress_bar": False,
+            "enable_progress_bar": any(
+                isinstance(c, L.pytorch.callbacks.ProgressBar) for c in options.get("callbacks", ())
+            ),
             "enable_model_summary": False,
             "enable_checkpointing": any(
                 isinstance(c, L.pytorch.callbacks.Checkpoint) for c in options.get("callbacks", ())

@@ -137,6 +137,7 @@ CALLBACKS: dict[str, Row] = {
     "Lojasiewicz": Row("gossip", {}, lambda _: [callbacks.Lojasiewicz(2)], _plain),
     "LowRank": Row("compressed_ddp", {}, lambda _: [callbacks.LowRank(rank=2)]),
     "Mergeability": Row("local_sgd", _ROUNDS, lambda _: [callbacks.Mergeability()]),
+    "Progress": Row("diloco", _ROUNDS, lambda _: [callbacks.Progress()]),
     "RestartPoints": Row("diloco", _ROUNDS, lambda folder: [callbacks.RestartPoints(f"{folder}/points")]),
     "Teleport": Row("diloco", _ROUNDS, lambda _: [callbacks.Teleport(steps=1)], rectified),
 }
@@ -145,6 +146,7 @@ CALLBACKS: dict[str, Row] = {
 OPTIONS: dict[str, Row] = {
     "one rank": Row("diloco", _ROUNDS, ranks=1),
     "streaming DiLoCo": _plan(plans.streaming_diloco(4, 2, 1), steps=12, seeded=True),
+    "slow_link without options": Row("slow_link", seeded=True, timed=True, ignored=("comm/",)),
     "eager DiLoCo": _plan(plans.eager_diloco(2)),
     "CO2": _plan(plans.co2(2)),
     "anchors on the host": Row("diloco", _ROUNDS | {"offload": True}),

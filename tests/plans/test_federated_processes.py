@@ -21,6 +21,7 @@ def test_real_processes_agree_with_the_simulation(ranks: Any, name: str) -> None
         for key, value in weights.items():
             torch.testing.assert_close(value, sim.replicas[rank][key].detach(), rtol=2e-5, atol=2e-5)
         mine = sim.worlds[rank].ledger.state_dict()
+        assert ledger.pop("start", {"bytes": 0})["bytes"] == 0  # only real ranks compare their first weights
         assert {label: entry["bytes"] for label, entry in ledger.items()} == {
             label: entry["bytes"] for label, entry in mine.items()
         }
