@@ -11,6 +11,7 @@ import os
 import pickle
 import random
 import signal
+import sys
 import tempfile
 import time
 import traceback
@@ -211,9 +212,11 @@ def _seeded() -> None:
 
 @pytest.fixture(autouse=True)
 def _nothing_stays() -> Iterator[None]:
-    """A Trainer of one process leaves its group and its place behind, which processes that start later would inherit."""
+    """A Trainer of one process leaves its group, its place and a hook that prefixes errors, which later processes would inherit."""
+    hook = sys.excepthook
     places = {name: os.environ.get(name) for name in ("LOCAL_RANK", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")}
     yield
+    sys.excepthook = hook
     for name, value in places.items():
         if value is None:
             os.environ.pop(name, None)

@@ -132,11 +132,12 @@ def test_profiles_with_keys_a_process_and_sso(server, tmp_path, monkeypatch):
     text = "".join(f"[{name}]\n{keys}\nregion = there\nendpoint_url = {server.url}\n" for name, keys in sources.items())
     (tmp_path / ".aws" / "config").write_text(text)
     monkeypatch.setenv("AWS_ENDPOINT_URL_SSO", server.url)
+    cache = tmp_path / ".aws" / "sso" / "cache"
+    monkeypatch.setattr("botocore.credentials.SSOProvider._SSO_TOKEN_CACHE_DIR", str(cache))  # HOME is read on import
     assert get({}) is None
     assert get({"profile": "process", "region": "here"}) is None
     monkeypatch.setenv("AWS_PROFILE", "sso")
     assert "the AWS profile 'sso' gives no keys" in str(get({}))  # not logged in
-    cache = tmp_path / ".aws" / "sso" / "cache"
     cache.mkdir(parents=True)
     token = {"accessToken": "dummy", "expiresAt": later.isoformat()}
     (cache / f"{hashlib.sha1(server.url.encode()).hexdigest()}.json").write_text(json.dumps(token))

@@ -61,7 +61,7 @@ def test_named_strategies_say_what_their_plans_say() -> None:
     """Every argument of the plan has the same default as there; all others go to the base class."""
     for name, cls in NAMES.items():
         plan = getattr(plans, name)
-        own = inspect.signature(plan).parameters
+        own = {key: p for key, p in inspect.signature(plan).parameters.items() if p.kind is not p.VAR_KEYWORD}
         for key, parameter in inspect.signature(inspect.unwrap(cls.__init__)).parameters.items():
             if key not in ("self", "options"):
                 assert parameter.default == own[key].default, (name, key)
