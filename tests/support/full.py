@@ -1,4 +1,4 @@
-"""Rows of large tables: ``FULL=1 make test`` tries every combination, ``make test`` each value, or each pair of values."""
+"""Rows of large tables: ``FULL=1 make test-all`` tries every combination, other runs each value, or each pair of values."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ ESSENTIAL = (
     r"contracts/test_strategies\.py::test_it_works_as_with_ddp_or_is_refused\[exact_resume-",
     r"engine/test_link_fitter\.py::",
     r"strategies/test_slow_link\.py::",
+    r"recipes/test_finetune_llm\.py::test_sigterm_saves_and_the_same_run_continues_bit_for_bit\[slow_link",
 )
 """Cases that are quick whatever they cost: frozen checkpoints, a fit and resume of each family, and the main job in small."""
 
