@@ -32,7 +32,7 @@ LINKS = (1000, 100, 20)
 TOLERANCES = (0.03, 0.01, 0.05)
 """A method has arrived at this much above DDP's final loss. The first counts; the others show how much depends on it."""
 TITLES = {"llm": "distilgpt2, LoRA", "vision": "ResNet-18"}
-COMMAND = "python -m benchmarks.planned --pictures FOLDER"
+COMMAND = "python -m benchmarks.planned --recipes llm"
 HARDWARE = "2 virtual cores of an AMD EPYC, shared with other jobs"
 
 Found = dict[str, Any]

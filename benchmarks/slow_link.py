@@ -1,7 +1,7 @@
 """The GPT of ``make run`` on one machine, and on two behind real links with DDP and with ``slow_link`` without options.
 
 ``python -m benchmarks.slow_link [RUN ...]`` takes half an hour on a quiet machine. Each run is one ``dopt slow -- dopt fit``.
-Results are merged into ``docs/results/slow_link.json``; the README's picture and the tables are drawn from that file.
+Results are merged into ``docs/results/slow_link.json``; a picture is drawn from that file.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from pathlib import Path
 OUT = Path("runs") / "demo"
 WORKERS = 2
 SLOW_LINK = (20.0, 25.0)  # Mbit/s and ms, for the forecast of the time elsewhere
-SMALL = [  # the training of the README's picture
+SMALL = [  # the GPT of the README's table
     *("--model.n_embd=144", "--model.lr=3e-3"),
     *("--trainer.max_steps=400", "--trainer.val_check_interval=40"),
 ]

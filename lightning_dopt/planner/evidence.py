@@ -124,9 +124,10 @@ FINE_TUNING = {
 """Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned``."""
 
 FREE_STEPS = 16
-"""Length of the rounds up to which ``slow_link`` in four bits ended at or below DDP's loss."""
+"""Length of the rounds up to which ``slow_link`` in four bits is taken to reach DDP's loss. Runs from random weights
+did, a short fine-tune of ResNet-18 did not: ``python -m benchmarks.second_machine``."""
 
-PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "the GPT of `make run` behind 1 Mbit/s: `python -m benchmarks.slow_link`")
+PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs; no benchmark repeats them")
 """Loss of ``slow_link`` for each further step of a round, times the steps of the run. A step in one bit counts 1.5 times."""
 
 _UNSEEN = 0.005

@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/llm/slow_link.yaml
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 1 min
-# Expected:  val/loss about 2.18, comm/total_bytes 31 MB; the GPT of the README's picture, a third the size of ddp.yaml's
+# Expected:  depends on the rounds that it takes; docs/measurements/slow_links.md has this GPT beside DDP and one machine
 
 seed_everything: 0
 trainer:

@@ -22,7 +22,7 @@ def test_time_to_the_goal():
     assert planned.seconds_to(found, "worse", 20, 0.25) == math.inf
 
 
-@pytest.mark.parametrize("recipe", planned.TITLES)
+@pytest.mark.parametrize("recipe", stored("planned"))
 def test_the_stored_choices_are_those_of_the_planner(recipe):
     """If this fails, run the benchmark: it trains only what is new."""
     found = stored("planned")[recipe]
@@ -30,7 +30,7 @@ def test_the_stored_choices_are_those_of_the_planner(recipe):
         assert planned.chosen(found, mbit) == found["links"][str(mbit)]["choice"]
 
 
-@pytest.mark.parametrize("call", ["compressed_ddp()", "slow_link(sync_every=8)"])
+@pytest.mark.parametrize("call", ["compressed_ddp()", planned.SLOW_LINK])
 def test_forecasts_give_the_link_clock_of_the_trainings(call):
     found = stored("planned")["llm"]
     link, step = Link(CLOCK["mbit"]), CLOCK["step_seconds"]
