@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/llm/slow_link.yaml
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 1 min
-# Expected:  depends on the rounds that it takes; docs/measurements/slow_links.md has this GPT beside DDP and one machine
+# Expected:  val/loss about 1.74, comm/total_bytes about 25 MB; both depend on the rounds that it takes
 
 seed_everything: 0
 trainer:
