@@ -20,7 +20,7 @@ from pathlib import Path
 OUT = Path("runs") / "demo"
 WORKERS = 2
 SLOW_LINK = (20.0, 25.0)  # Mbit/s and ms, for the forecast of the time elsewhere
-SMALL = [  # the GPT of the README's table
+SMALL = [
     *("--model.n_embd=144", "--model.lr=3e-3"),
     *("--trainer.max_steps=400", "--trainer.val_check_interval=40"),
 ]
@@ -109,10 +109,10 @@ def count_bytes(ours: Run, ddp: Run) -> None:
     of a ring all-reduce of all gradients in every step.
     """
     import yaml
-    from jsonargparse import ArgumentParser
 
     from lightning_dopt import Link, Plan, Sync
     from lightning_dopt.cli.methods import Model
+    from lightning_dopt.cli.parsers import OneLine
     from lightning_dopt.forecast import forecast
     from lightning_dopt.strategies import ReplicaStrategy
 
@@ -121,9 +121,9 @@ def count_bytes(ours: Run, ddp: Run) -> None:
     config = yaml.safe_load(next(ours.folder.rglob("config.yaml")).read_text())
     module = ByteGPT(**config["model"]["init_args"])
     model = Model.of(module)
-    parser = ArgumentParser()
+    parser = OneLine()
     parser.add_subclass_arguments(ReplicaStrategy, "strategy")
-    plan = parser.instantiate_classes(parser.parse_object({"strategy": config["trainer"]["strategy"]})).strategy.plan
+    plan = parser.make(parser.parse_object({"strategy": config["trainer"]["strategy"]})).strategy.plan
     link = Link(*SLOW_LINK)
     for run, of in ((ours, plan), (ddp, Plan([Sync(what="gradients")]))):
         told = forecast(of, WORKERS, model.shapes, run.steps, link, run.step_seconds, model.buffers)
@@ -156,6 +156,7 @@ def table(ours: Run, ddp: Run, alone: Run | None = None) -> str:
         "* by formula: the model once at the start, and a ring all-reduce of the gradients in every step",
         f"\nAfter the same {ours.steps} steps the loss of {ours.name} is {abs(apart):.1f} % {'above' if apart > 0 else 'below'} "
         f"DDP's, with {ratio:.0f} times fewer bytes.",
+        "All have the same learning rate. docs/measurements/slow_links.md tunes it for each, which helps one machine most.",
     ]
     return "\n".join(lines)
 
