@@ -3,7 +3,7 @@
 ``python -m benchmarks.second_machine [JOB ...]`` takes about an hour on two cores. ``DOPT_BENCHMARK_DATA`` names a folder with Tiny
 Shakespeare and 12,000 pictures of CIFAR-10, see ``jobs.py``. Runs that ``docs/results/second_machine.json`` holds are not repeated.
 
-Rates are a factor of two apart. The search begins with three, and goes on until the best has a worse one on each side.
+Rates are a factor of two apart. The search begins with three, and continues until the best has a worse one on each side.
 ``slow_link`` is pinned to the rung that fits 20 Mbit/s and this processor, so that all its rates and seeds have the same.
 """
 
