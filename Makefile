@@ -70,11 +70,11 @@ lint: $(STAMP)
 	$(BIN)/mypy
 
 bench: $(STAMP)  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets
-	$(BIN)/python -m benchmarks.step_time
-	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.gossip_scaling
-	$(BIN)/python -m benchmarks.compressors --sizes 1000000 --seconds 0.1
-	$(BIN)/python -m benchmarks.powersgd
-	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.budgets --steps 60 --every 20
+	$(BIN)/python -m benchmarks.engine.step_time
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.plans.gossip_scaling
+	$(BIN)/python -m benchmarks.compress.compressors --sizes 1000000 --seconds 0.1
+	$(BIN)/python -m benchmarks.compress.powersgd
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.compress.budgets --steps 60 --every 20
 
 gpu: $(STAMP)  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/measurements/gpu.md
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)

@@ -12,9 +12,10 @@ from typing import NamedTuple
 
 from matplotlib.figure import Figure
 
-from benchmarks import tables, whole_runs
+from benchmarks import tables
+from benchmarks.support import whole_runs
+from benchmarks.support.whole_runs import ROOT, Result, duration, megabytes
 from benchmarks.tables import Table
-from benchmarks.whole_runs import ROOT, Result, duration, megabytes
 
 MBIT, STEPS = 20.0, 400
 RESULTS = ROOT / "docs" / "_data" / "results" / "slow_link.json"

@@ -34,12 +34,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
-from benchmarks import lowrank
-from benchmarks.compressors import COMPRESSORS
+from benchmarks.compress.compressors import COMPRESSORS
 from benchmarks.gpu import life
 from benchmarks.gpu.page import PAGE, page
 from benchmarks.gpu.ranks import RankError, Ranks
 from benchmarks.gpu.table import TABLE
+from benchmarks.lowrank import methods as lowrank
 from recipes.llm.model import ByteGPT
 
 RESULTS = PAGE.with_suffix(".json")

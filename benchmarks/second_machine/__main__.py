@@ -18,9 +18,10 @@ from functools import partial
 
 import torch
 
-from benchmarks import tables, whole_runs
+from benchmarks import tables
 from benchmarks.second_machine import report, runs
 from benchmarks.second_machine.jobs import JOBS
+from benchmarks.support import whole_runs
 from lightning_dopt.ladder import Rung
 
 RESULTS = tables.RESULTS / "second_machine.json"

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 
 import lightning_dopt as dopt
 from benchmarks import tables
-from benchmarks.scale import forks
+from benchmarks.engine.scale import forks
 from benchmarks.second_machine.runs import apart
 from recipes.llm import ByteGPT
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import host_time
-from benchmarks.runs import Result, Runs
+from benchmarks.support.runs import Result, Runs
 
 
 def test_only_what_is_missing_is_trained(tmp_path: Path) -> None:

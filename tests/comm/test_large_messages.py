@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from benchmarks.scale.allocations import Allocations
+from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import Engine, ErrorFeedback, Int8, Plan, Sync, TopK, plans
 from lightning_dopt.comm import process_group
 from lightning_dopt.engine.flight import Buffers

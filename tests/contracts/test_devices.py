@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import lightning_dopt as dopt
-from benchmarks.compressors import COMPRESSORS
+from benchmarks.compress.compressors import COMPRESSORS
 from lightning_dopt import optim, plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.checks import ParameterChecks

@@ -12,7 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 
 import lightning_dopt as dopt
-from benchmarks.compressors import COMPRESSORS
+from benchmarks.compress.compressors import COMPRESSORS
 from lightning_dopt import plans
 from lightning_dopt.layouts import overlapping, pinned_parameters
 from lightning_dopt.slots import FlatTensors

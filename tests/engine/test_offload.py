@@ -8,7 +8,7 @@ from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_dopt as dopt
-from benchmarks.scale.allocations import Allocations
+from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import plans
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.engine import channel, storage

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from benchmarks.scale.allocations import Allocations
+from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import EF21, ErrorFeedback, Gradients, Int8, LowRank, Plan, Simulation, Sync, TopK, plans
 from lightning_dopt.engine import channel, outer_step, storage
 from lightning_dopt.engine.forecast import forecast

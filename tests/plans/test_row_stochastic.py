@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks import row_vs_doubly
+from benchmarks.plans import row_vs_doubly
 from lightning_dopt import Complete, Plan, Ring, Simulation, Star, Sync, cli
 from lightning_dopt.corrections import ExactDiffusion, GradientTracking, LossWeights
 from lightning_dopt.corrections.loss_weights import warn_if_scale_free

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.canaries import audit
+from benchmarks.privacy.canaries import audit
 from tests.support.trainer_tools import quiet
 
 quiet()

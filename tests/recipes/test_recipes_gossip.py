@@ -13,7 +13,7 @@ import pytest
 import torch
 from lightning.pytorch import LightningDataModule, LightningModule
 
-from benchmarks import gossip_scaling
+from benchmarks.plans import gossip_scaling
 from lightning_dopt import Plan, Ring, cli, plans
 from recipes.papers import merging
 from recipes.papers.vision import comparison, heterogeneity

@@ -16,7 +16,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from torch import nn
 
 import lightning_dopt as dopt
-from benchmarks.scale.allocations import Allocations
+from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt.callbacks import RestartPoints
 from lightning_dopt.strategies.export.mean_model import mean_checkpoint
 from lightning_dopt.strategies.resume import references, tensors, whole_files

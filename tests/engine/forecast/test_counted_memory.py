@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.scale import forecasts
+from benchmarks.engine.scale import forecasts
 from tests.support.full import FULL
 
 METHODS = dict(forecasts.methods())

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks import clapping
-from benchmarks.clapping import Result
+from benchmarks.strategies.pipeline import clapping
+from benchmarks.strategies.pipeline.clapping import Result
 from lightning_dopt.compress import EF21, Compressor, Identity, Int4, Int8, LowRank, RandK, TopK
 from lightning_dopt.strategies.pipeline.runtime import (
     AQSGD,

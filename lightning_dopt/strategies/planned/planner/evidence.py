@@ -57,19 +57,19 @@ BACKWARD = 2 / 3
 UPDATE = 12.0
 """Time of a step of ``torch.optim.AdamW``, in copies of the parameters: ResNet-18 on one core."""
 
-TRANSFER = Measured(0.91, 1.0, 1.09, "twenty random plans behind shaped links: `python -m benchmarks.forecasts`")
+TRANSFER = Measured(0.91, 1.0, 1.09, "twenty random plans behind shaped links: `python -m benchmarks.engine.forecasts`")
 """Measured time of waiting relative to its forecast."""
 
 ENCODING = {"ddp": 0.0, "compressed_ddp": 10.0, "terngrad": 23.0, "drive": 30.0, "powersgd": 13.0, "lo_fi": 0.0}
 ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0}
 """Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round.
-From the runs of ``python -m benchmarks.planned``; those of ``drive``, ``int8`` and ``sign`` are estimates."""
+From the runs of ``python -m benchmarks.strategies.planned.choice``; those of ``drive``, ``int8`` and ``sign`` are estimates."""
 
 LEVELLING = 0.25
 """The same for the isotropic change of a matrix, for each element of its shorter side: ten operations per element and side."""
 
 ENCODING_SPEED = Measured(
-    0.5, 1.0, 3.0, "`python -m benchmarks.compressors`: 1 to 124 million elements, with and without C"
+    0.5, 1.0, 3.0, "`python -m benchmarks.compress.compressors`: 1 to 124 million elements, with and without C"
 )
 """Measured time of encoding relative to :data:`ENCODING`."""
 
@@ -77,7 +77,7 @@ PER_ROUND = Measured(
     0.2,
     1.5,
     5.6,
-    "arXiv 2607.03011, 2606.22768, 2407.07852 (0.66 to 3); byte GPTs: `python -m benchmarks.equal_tokens`",
+    "arXiv 2607.03011, 2606.22768, 2407.07852 (0.66 to 3); byte GPTs: `python -m benchmarks.plans.equal_tokens`",
 )
 """Loss for one step of a round, times the steps of the run: short runs have too few rounds."""
 
@@ -102,16 +102,16 @@ GRADIENTS = {
     "drive": Loss(0.0, 0.02, 0.046),
     "powersgd": Loss(0.0, 0.11, 0.115),
 }
-"""Loss with compressed gradients: ``python -m benchmarks.end_to_end``, ``benchmarks.equal_tokens``, and a byte GPT after
-2000 steps. Seeds differ by 0.25 %."""
+"""Loss with compressed gradients: ``python -m benchmarks.compress.end_to_end``, ``benchmarks.plans.equal_tokens``, and a byte GPT
+after 2000 steps. Seeds differ by 0.25 %."""
 
 FINE_TUNING_GRADIENTS = GRADIENTS | {
     "terngrad": Loss(0.0, 0.05, 0.065),
     "drive": Loss(0.0, 0.06, 0.115),
     "powersgd": Loss(0.0, 0.036, 0.115),
 }
-"""The same from trained weights: ``python -m benchmarks.planned``. ``terngrad`` lost 6.5 % with LoRA, ``powersgd`` 3.6 % with
-ResNet-18. ``drive`` was not measured; it is taken to lose more than ``terngrad``, as it does from random weights."""
+"""The same from trained weights: ``python -m benchmarks.strategies.planned.choice``. ``terngrad`` lost 6.5 % with LoRA,
+``powersgd`` 3.6 % with ResNet-18. ``drive``, not measured, is taken to lose more than ``terngrad``, as from random weights."""
 
 FINE_TUNING = {
     "diloco": Measured(
@@ -121,9 +121,9 @@ FINE_TUNING = {
         0.0, 0.06, 0.092, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
     ),
 }
-"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.planned``."""
+"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.strategies.planned.choice``."""
 
-PER_STEP = Measured(0.0, 0.1, 0.25, "`python -m benchmarks.second_machine` and `benchmarks.planned`: most are below 0")
+PER_STEP = Measured(0.0, 0.1, 0.25, "`benchmarks.second_machine`, `benchmarks.strategies.planned.choice`: mostly < 0")
 """Loss of ``slow_link`` for each of the first 24 steps of a round, times the steps of the run. One in one bit counts 1.5 times."""
 
 PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs; no benchmark repeats them")
@@ -208,7 +208,7 @@ def local_steps(
     What arrives late costs its lateness relative to the length of the run; a part that depends on world size and model does not
     shrink in longer runs.
     Models of pictures lose a fifth of that or nothing: a ConvNeXt on CIFAR-10 ended 2.1 % below to 0.3 % above DDP with rounds
-    of 8 to 48 steps (``python -m benchmarks.end_to_end``, and 1200 steps), and larger ones do as well with 8 to 16 steps
+    of 8 to 48 steps (``python -m benchmarks.compress.end_to_end``, and 1200 steps), and larger ones do as well with 8 to 16 steps
     (arXiv 1808.07217).
 
     Args:

@@ -1,0 +1,1 @@
+"""Rules to combine messages, when a worker is broken."""

@@ -1,0 +1,1 @@
+"""Compressors: their speed, their budgets, and whole trainings with compressed gradients."""

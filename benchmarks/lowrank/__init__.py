@@ -1,0 +1,1 @@
+"""Low-rank methods: loss, memory and time."""

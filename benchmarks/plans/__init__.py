@@ -1,0 +1,1 @@
+"""Published methods: loss, bytes and time of local updates and gossip."""

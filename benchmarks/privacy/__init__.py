@@ -1,0 +1,1 @@
+"""Differential privacy: what it costs, and an audit of its epsilon."""

@@ -1,0 +1,1 @@
+"""Workers without a common step."""

@@ -1,0 +1,1 @@
+"""Blocks that learn on their own."""

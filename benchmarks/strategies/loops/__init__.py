@@ -1,0 +1,1 @@
+"""Plans in training loops other than Lightning's."""

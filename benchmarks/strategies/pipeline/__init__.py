@@ -1,0 +1,1 @@
+"""Pipelines: schedules, and links that compress."""

@@ -1,0 +1,1 @@
+"""One model on several ranks: shards, split layers and experts."""

@@ -1,0 +1,136 @@
+"""The tables of the docs that are computed from a benchmark's raw results. :mod:`benchmarks.tables` puts them into pages."""
+
+from __future__ import annotations
+
+from statistics import mean, median, stdev
+from typing import Any
+
+from benchmarks.tables import Table, stored
+
+Run = dict[str, Any]
+SIMULATED = "CPU, simulated ranks"
+THREE_SEEDS = "mean and standard deviation of three seeds"
+EPYC = "two virtual cores of an AMD EPYC, Debian's Python 3.11"
+
+
+def _megabytes(count: float) -> str:
+    return f"{count / 1e6:,.1f} MB"
+
+
+def _against(loss: float, baseline: float) -> str:
+    return "" if loss == baseline else f"{100 * (loss / baseline - 1):+.1f} %"
+
+
+def _repeated(file: str) -> dict[str, list[Run]]:
+    """Return the runs of each setting that has several seeds, best first. Single seeds served to choose the setting."""
+    settings: dict[str, list[Run]] = {}
+    for name, run in stored(file).items():
+        if ", seed " in name:
+            settings.setdefault(name.partition(", seed ")[0], []).append(run)
+    repeated = {name: runs for name, runs in settings.items() if len(runs) > 1}
+    return dict(sorted(repeated.items(), key=lambda item: _loss(item[1])))
+
+
+def _loss(runs: list[Run]) -> float:
+    return mean(run["loss"] for run in runs)
+
+
+def _loss_and_spread(runs: list[Run]) -> str:
+    return f"{_loss(runs):.3f} ± {stdev(run['loss'] for run in runs):.3f}"
+
+
+def _against_ddp(file: str, command: str) -> Table:
+    settings = _repeated(file)
+    ddp = next(runs for name, runs in settings.items() if name.startswith("DDP"))
+    rows = []
+    for name, runs in settings.items():
+        method, _, rate = name.rpartition(", ")
+        payload = _megabytes(mean(run["bytes"] for run in runs))
+        rows.append([method, rate, _loss_and_spread(runs), _against(_loss(runs), _loss(ddp)), payload])
+    columns = ["method", "learning rate", "loss", "against DDP", "payload per rank"]
+    return Table(columns, rows, f"{command} --json docs/_data/results/{file}.json", SIMULATED, THREE_SEEDS)
+
+
+def equal_tokens() -> Table:
+    """Methods with local updates after equally many tokens."""
+    methods = 'DDP MuLoCo IsoLoCo DiLoCo "Local SGD" QSR AdLoCo SparseLoCo DiLoCoX'
+    return _against_ddp("equal_tokens", f"python -m benchmarks.plans.equal_tokens --steps 2000 --methods {methods}")
+
+
+def one_bit() -> Table:
+    """Methods with one bit per parameter on four ranks."""
+    options = "--methods DDP DRIVE Efficient-Adam --steps 2000 --width 64 --lr 6e-3"
+    return _against_ddp("one_bit", f"python -m benchmarks.plans.equal_tokens {options}")
+
+
+LONG_ROUNDS = "python -m benchmarks.plans.long_rounds --json docs/_data/results/long_rounds.json"
+
+
+def long_rounds() -> Table:
+    """DiLoCo after a dense phase; the benchmark counts the bytes after that phase only."""
+    settings, options = _repeated("long_rounds"), stored("long_rounds")["options"]
+    ddp = settings["DDP, -"]
+    dense = ddp[0]["bytes"] * options["dense"] / (options["steps"] - options["dense"])
+    rows = []
+    for name, runs in settings.items():
+        later = runs[0]["bytes"]
+        payloads = [_megabytes(later), _megabytes(dense + later)]
+        rows.append([name.removesuffix(", -"), _loss_and_spread(runs), _against(_loss(runs), _loss(ddp)), *payloads])
+    columns = ["method (outer learning rate, momentum)", "loss", "against DDP", "payload after the dense phase"]
+    return Table([*columns, "payload of the whole run"], rows, LONG_ROUNDS, SIMULATED, THREE_SEEDS)
+
+
+def outer_momentum() -> Table:
+    """DiLoCo's loss by outer optimizer."""
+    runs, outers = stored("long_rounds"), ("(0.7, 0.9)", "(0.7, 0.5)", "(1.0, 0.0)")
+    rows = [
+        [steps, *(f"{runs[f'DiLoCo, rounds of {steps}, {outer}, seed 0']['loss']:.3f}" for outer in outers)]
+        for steps in (75, 500)
+    ]
+    return Table(["steps per round", *outers], rows, LONG_ROUNDS, SIMULATED, "one seed")
+
+
+def lowrank() -> Table:
+    """Low-rank models after 3,200 steps."""
+    rows = [[*name.rsplit(", ", 1), _loss_and_spread(runs)] for name, runs in _repeated("lowrank").items()]
+    command = (
+        "python -m benchmarks.lowrank.methods --steps 3200 --batch 8 --warmup 320 --val-batches 128 --lr 1.5e-3 3e-3 6e-3 "
+        '--only dense "dense, narrow" CR-Net "CR-Net, ranks by layer" SLTrain LoRA --json docs/_data/results/lowrank.json'
+    )
+    return Table(["method", "learning rate", "validation loss"], rows, command, "CPU", THREE_SEEDS)
+
+
+def clapping_one_pass() -> Table:
+    """Compressed pipeline links in one pass over a text."""
+    rows = []
+    for name, runs in stored("clapping_one_pass")["runs"].items():
+        losses = [run["loss"] for run in runs]
+        seen, steps = (mean(run[key] for run in runs) for key in ("seen", "steps"))
+        rows.append(
+            [name, f"{mean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})", f"{100 * seen:.0f} %", round(steps)]
+        )
+    command = "python -m benchmarks.strategies.pipeline.clapping --one-pass"
+    return Table(["link", "loss", "text seen", "steps"], rows, command, "CPU", "mean and range of three seeds")
+
+
+def _ratio(ratios: list[float]) -> str:
+    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def host_time() -> Table:
+    """Processor time of a step, relative to DDP with the same optimizer."""
+    times = stored("host_time")
+    with_sgd = {"gradients": "mean gradient", "gossip": "`gossip`", "int8": "`compressed_ddp` with `Int8`"}
+    with_adamw = ("distributed_lion", "one_bit_adam", "drive", "efficient_adam", "dion", "demo")
+    rows = [[title, "DDP with SGD", _ratio(times[name]["ddp"])] for name, title in with_sgd.items()]
+    rows += [[f"`{name}`", "DDP with AdamW", _ratio(times[name]["ddp_adamw"])] for name in with_adamw]
+    command = "python -m benchmarks.host_time"
+    return Table(["method", "baseline", "ratio"], rows, command, EPYC, "median and range of five rounds")
+
+
+def host_time_between_rounds() -> Table:
+    """Processor time of a local step, relative to a single process."""
+    ratios = stored("host_time_between_rounds")["local"]["single"]
+    rows = [["a local step of DiLoCo", "a single process", _ratio(ratios)]]
+    command = "python -m benchmarks.host_time --methods single local --rounds 41 --turns 20"
+    return Table(["method", "baseline", "ratio"], rows, command, EPYC, f"median and range of {len(ratios)} rounds")
