@@ -325,17 +325,12 @@ def lockstep(comms: Sequence[Comm[T]]) -> list[T]:
         SyncError: ranks start different operations.
     """
     results: dict[int, T] = {}
-    waiting: dict[int, Pending] = {}
-    for i, comm in enumerate(comms):
-        try:
-            waiting[i] = next(comm)
-        except StopIteration as stop:
-            results[i] = stop.value
+    waiting: dict[int, Pending | None] = dict.fromkeys(range(len(comms)))  # the first pass only starts them
     while waiting:
         # All ranks have started their operations before the first one waits for a result.
         for i, pending in list(waiting.items()):
             try:
-                waiting[i] = comms[i].send(pending.wait())
+                waiting[i] = comms[i].send(None if pending is None else pending.wait())
             except StopIteration as stop:
                 results[i] = stop.value
                 del waiting[i]

@@ -147,9 +147,6 @@ class PartitionedDataModule(LightningDataModule):
         self.poisson = check_flag("PartitionedDataModule", "poisson", poisson)
         for option in ("prepare_data_per_node", "allow_zero_length_dataloader_with_multiple_devices"):
             setattr(self, option, getattr(data, option))
-        self.allow_zero_length_dataloader_with_multiple_devices = (
-            data.allow_zero_length_dataloader_with_multiple_devices
-        )
         for hook in _FORWARDED:
             if is_overridden(hook, data, LightningDataModule):
                 setattr(self, hook, getattr(data, hook))

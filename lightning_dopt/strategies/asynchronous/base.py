@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, Protocol
+from typing import Any
 
 from torch.optim import Optimizer
 
@@ -13,48 +13,19 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatTensors
+from lightning_dopt.strategies.asynchronous.runtime import AsyncGossip, AsyncLocal
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State
 from lightning_dopt.strategies.resume._private_loops import validation_due
 from lightning_dopt.strategies.resume.copies import copied
 
-
-class Exchange(Protocol):
-    """Exchanges weights between ranks in the background of training."""
-
-    @property
-    def running(self) -> bool:
-        """Whether :meth:`start` was called, and :meth:`stop` was not."""
-
-    @property
-    def started(self) -> bool:
-        """Whether there is a state to save: after the first :meth:`start`, or :meth:`load_state_dict`."""
-
-    def start(self) -> None:
-        """Start to exchange. Collective."""
-
-    def local_step(self) -> object:
-        """Exchange as far as it is due after an optimizer step."""
-
-    def stop(self) -> None:
-        """Complete pending exchanges, and leave the newest weights in the parameters. Collective."""
-
-    def abort(self) -> None:
-        """Stop because a rank has failed, without waiting for others."""
-
-    def close(self) -> None:
-        """Close the connections. Not collective."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """The state; only between :meth:`stop` and :meth:`start`."""
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state; only between :meth:`stop` and :meth:`start`."""
+Exchange = AsyncGossip | AsyncLocal
+"""Exchanges weights between ranks in the background of training."""
 
 
 class AsyncStrategy(ReplicaStrategy):
-    """Trains one replica per process; an :class:`Exchange` changes the weights between optimizer steps.
+    """Trains one replica per process; an :data:`Exchange` changes the weights between optimizer steps.
 
     Between validations and checkpoints no rank waits for another one's step. At these, and at the end of training, all ranks
     synchronize: they complete pending exchanges, then validate the consensus model or save every replica. A resumed run starts
@@ -143,7 +114,7 @@ class AsyncStrategy(ReplicaStrategy):
         """Act on weights that the user's code has written, before a local step of the exchange, or its start or stop."""
 
     def after_local_step(self, result: object) -> None:
-        """Called after each step with the result of :meth:`Exchange.local_step`."""
+        """Called after each step with the result of the exchange's ``local_step``."""
 
     def settle(self) -> None:
         """Complete pending exchanges, and leave the newest weights in the module until the next step. Collective.
@@ -225,9 +196,8 @@ class AsyncCheckpoints(ReplicaCheckpoints):
     def _own_state(self) -> State:
         out = super()._own_state()
         exchange = self.strategy.exchange
-        complete = (
-            exchange is not None and not exchange.running and exchange.started
-        )  # a failed run has no complete state
+        # A failed run has no complete state.
+        complete = exchange is not None and not exchange.running and exchange.started
         out["exchange"] = copied(exchange.state_dict()) if exchange is not None and complete else None
         return out
 

@@ -33,7 +33,6 @@ class WeightSwap:
             self.buffers = [t.clone() for t in engine.buffers.buffers.values()]
             for t, value in zip(engine.buffers.buffers.values(), own, strict=True):
                 t.copy_(value)
-        self.consensus_in = False
 
     def toggle(self) -> None:
         """Exchange the module's weights with those held here."""
@@ -59,7 +58,6 @@ class WeightSwap:
         for live, away in pairs:
             for here, there in in_tiles(live, away):  # no third copy of the weights
                 _exchange(here, there)
-        self.consensus_in = not self.consensus_in
 
     def __enter__(self) -> WeightSwap:
         """Swap in the held weights."""

@@ -187,7 +187,7 @@ class ElasticStrategy(ReplicaStrategy):
         super().set_world_ranks()
 
     def _make_world(self) -> ProcessGroupWorld:
-        return ElasticWorld(_NoMembers())
+        return ElasticWorld()
 
     @property
     def _elastic(self) -> ElasticWorld:
@@ -437,27 +437,6 @@ class ElasticStrategy(ReplicaStrategy):
                 callbacks.remove(self._between)
             self._between = None
         super().teardown()
-
-
-class _NoMembers:
-    """Replaces the members before the start."""
-
-    rank, size = 0, 1
-
-    def form_quorum(self) -> bool:
-        return False
-
-    def all_reduce(self, tensor: torch.Tensor, op: Any) -> Any:
-        raise AssertionError
-
-    def all_gather(self, out: list[torch.Tensor], tensor: torch.Tensor) -> Any:
-        raise AssertionError
-
-    def commit(self, ok: bool) -> bool:
-        return False
-
-    def close(self) -> None:
-        pass
 
 
 def _number(owner: str, name: str, given: int | None, variable: str) -> int:

@@ -2,42 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from lightning_dopt.lightning import Callback
 
-
-class LateHooks(Protocol):
-    """The hooks of a strategy that follow those of all callbacks."""
-
-    def after_validation_callbacks(self) -> None:
-        """After the callbacks of the start of validation."""
-
-    def after_training_callbacks(self) -> None:
-        """After the callbacks of the end of training."""
-
-
-class Hooks(LateHooks, Protocol):
-    """The hooks of a strategy."""
-
-    def after_backward(self) -> None:
-        """After a backward pass."""
-
-    @property
-    def logs(self) -> bool:
-        """Whether there is something to do after the present batch."""
-
-    def log_communication(self) -> None:
-        """After a batch."""
-
-    def before_validation(self) -> None:
-        """Before the callbacks of the start of validation."""
-
-    def log_distance(self) -> None:
-        """At the end of validation."""
-
-    def after_epoch(self) -> None:
-        """At the end of an epoch."""
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
+    from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
 
 
 class BeforeCallbacks(Callback):
@@ -54,7 +25,7 @@ class BeforeCallbacks(Callback):
     on_before_backward: Any = None
     on_before_optimizer_step: Any = None
 
-    def __init__(self, strategy: Hooks, gradients: bool) -> None:
+    def __init__(self, strategy: ReplicaStrategy, gradients: bool) -> None:
         self.strategy = strategy
         if not gradients:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
@@ -94,7 +65,7 @@ class AfterCallbacks(Callback):
         strategy: Strategy of this fit.
     """
 
-    def __init__(self, strategy: LateHooks) -> None:
+    def __init__(self, strategy: ReplicaEvaluation) -> None:
         self.strategy = strategy
 
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:

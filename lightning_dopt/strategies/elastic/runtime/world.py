@@ -151,16 +151,16 @@ class ElasticWorld(ProcessGroupWorld):
     part with weight zero.
 
     Args:
-        members: The members.
+        members: The members; without them, set :attr:`members` before the first quorum.
         clock: A virtual clock to advance with each operation.
     """
 
     continues = True
 
-    def __init__(self, members: Members, clock: LinkClock | None = None) -> None:
+    def __init__(self, members: Members | None = None, clock: LinkClock | None = None) -> None:
         World.__init__(self, 0, 1, clock)
-        self.members = members
-        self.diagnose = lambda label, step: ""
+        if members is not None:
+            self.members = members
 
     def close(self) -> None:
         """Do nothing: the members close their connections."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from lightning_dopt._utils.patch import kept_values
 from lightning_dopt._utils.random import forked_random
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.comm import plain
@@ -32,9 +33,7 @@ def balanced(weights: Sequence[float], stages: int) -> list[int]:
         weights: Weight of each unit, in order.
         stages: Number of stages, at most the number of units.
     """
-    total = [0.0]
-    for weight in weights:
-        total.append(total[-1] + weight)
+    total = list(accumulate(weights, initial=0.0))
     # best[k]: the cheapest way to cut the first k units, as (largest, sum of squares, starts below 0).
     best: dict[int, tuple[float, float, list[int]]]
     best = {k: (total[k], total[k] ** 2, []) for k in range(1, len(weights) + 1)}
@@ -68,7 +67,7 @@ def measured_times(
     of rank 0 are broadcast, so all ranks must call this. With ``device``, a copy of one unit at a time is timed there.
     """
     calls: dict[str, list[tuple[Any, Any]]] = {name: [] for name, _ in units}
-    with _unchanged(model, example):
+    with kept_values(model.buffers()), forked_random(example.device):
         handles = [module.register_forward_pre_hook(_recorder(calls[name]), with_kwargs=True) for name, module in units]
         try:
             with torch.no_grad():
@@ -103,9 +102,8 @@ def _recorder(calls: list[tuple[Any, Any]]) -> Callable[[nn.Module, Any, Any], N
 def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:
     """Time one forward and backward."""
     leaves = [a.detach().requires_grad_() for a in args if isinstance(a, Tensor) and a.is_floating_point()]
-    rest = iter(
-        [leaf.clone() for leaf in leaves]
-    )  # a module may change its input in place; autograd forbids that for leaves
+    # A module may change its input in place, which autograd forbids for leaves.
+    rest = iter([leaf.clone() for leaf in leaves])
     args = tuple(next(rest) if isinstance(a, Tensor) and a.is_floating_point() else a for a in args)
     _wait(args)
     start = time.perf_counter()
@@ -121,15 +119,3 @@ def _wait(args: Any) -> None:
     device = next((t.device for t in tensors(args)), None)
     if device is not None and device.type not in ("cpu", "meta"):
         getattr(torch, device.type).synchronize(device)
-
-
-@contextmanager
-def _unchanged(model: nn.Module, example: Tensor) -> Iterator[None]:
-    """Restore the buffers and the random number generators, which forwards change."""
-    before = [(buffer, buffer.clone()) for buffer in model.buffers()]
-    try:
-        with forked_random(example.device):
-            yield
-    finally:
-        for buffer, value in before:
-            buffer.copy_(value)
