@@ -90,10 +90,8 @@ def _mind_gradient(name: str, frame: FrameType | None) -> None:
     """Object if the code in ``frame`` takes this rank's gradients for all. Optimizers must find none, and skip the parameter."""
     callers: list[Any] = []
     while frame is not None and len(callers) < 5:
-        name = frame.f_code.co_name
-        callers.append(
-            frame.f_locals.get("hook_name", name) if name.startswith("_call_") else name
-        )  # Lightning's callers
+        caller = frame.f_code.co_name  # Lightning calls hooks from functions named _call_*
+        callers.append(frame.f_locals.get("hook_name", caller) if caller.startswith("_call_") else caller)
         frame = frame.f_back
     if "clip_grad_norm_" in callers:
         raise ValueError(

@@ -413,3 +413,29 @@ def test_families_can_be_registered() -> None:
     assert not first(x).equal(first(x)), "the model's own dropout"
     model.eval()
     assert second(first(x)).equal(model(x)), "follows the mode of the model"
+
+
+def test_a_module_that_a_sequential_holds_twice_runs_twice() -> None:
+    torch.manual_seed(0)
+    tanh = nn.Tanh()
+    model = nn.Sequential(nn.Linear(4, 4), tanh, nn.Linear(4, 4), tanh, nn.Linear(4, 4), tanh)
+    batch = torch.randn(4, 4, dtype=torch.float64), targets(4, torch.Generator())
+    equal_to_the_model(model, batch, lambda m: cut(m, at=[4]), programs(2))
+
+
+def test_a_block_that_a_family_holds_twice_runs_at_its_two_places_only() -> None:
+    class Looped(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            shared = nn.Linear(4, 4)
+            self.blocks = nn.ModuleList([shared, shared, nn.Linear(4, 4)])
+
+        def forward(self, x: Tensor) -> Tensor:
+            for block in self.blocks:
+                x = torch.tanh(block(x))
+            return x
+
+    torch.manual_seed(0)
+    register_family(Looped, Family("blocks", (), ()))
+    batch = torch.randn(4, 4, dtype=torch.float64), targets(4, torch.Generator())
+    equal_to_the_model(Looped(), batch, lambda m: cut(m, at=["blocks.2"]), programs(2))

@@ -200,7 +200,8 @@ def test_a_trainer_takes_the_steps_of_one_process():
             fit(module, PipelineStrategy())
         assert all(map(torch.equal, before, module.model[-rank].parameters()))
         fit(Tagger(contrastive), PipelineStrategy(check_loss=False))
-        with pytest.raises(ValueError, match="gradient_clip_val"), pytest.warns(UserWarning, match="stages only"):
+        names_the_weight = r"the gradient of '[\w.]+\.(weight|bias)' is on another rank; .*gradient_clip_val"
+        with pytest.raises(ValueError, match=names_the_weight), pytest.warns(UserWarning, match="stages only"):
             fit(ClipsByHand(tokens), PipelineStrategy())
         return found
 

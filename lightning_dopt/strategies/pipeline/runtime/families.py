@@ -80,8 +80,12 @@ def family_of(model: nn.Module) -> Family | None:
 
 def family_units(model: nn.Module, family: Family) -> list[Unit]:
     """The modules that may begin a stage, in order."""
-    blocks = [f"{family.blocks}.{name}" for name, _ in model.get_submodule(family.blocks).named_children()]
-    return [(name, model.get_submodule(name)) for name in (*family.before, *blocks, *family.after)]
+    return [(name, model.get_submodule(name)) for name in (*family.before, *_blocks(model, family), *family.after)]
+
+
+def _blocks(model: nn.Module, family: Family) -> list[str]:
+    """The names of the blocks; ``named_children()`` would leave out the repeats of a block."""
+    return [f"{family.blocks}.{name}" for name in model.get_submodule(family.blocks)._modules]
 
 
 class BlockStage(Stage):
@@ -129,7 +133,7 @@ def _with_only(model: nn.Module, family: Family, gone: set[str]) -> nn.Module:
     hollow = _shallow(model)
     for path in _parents(family):
         _put(hollow, path, _shallow(hollow.get_submodule(path)))
-    for name in gone - {f"{family.blocks}.{k}" for k, _ in model.get_submodule(family.blocks).named_children()}:
+    for name in gone - set(_blocks(model, family)):
         _put(hollow, name, nn.Identity())
     blocks = _shallow(model.get_submodule(family.blocks))
     blocks._modules = {k: block for k, block in blocks._modules.items() if f"{family.blocks}.{k}" not in gone}

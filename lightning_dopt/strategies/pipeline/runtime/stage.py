@@ -43,8 +43,8 @@ class SequentialStage(Stage):
 
     def forward(self, x: Tensor) -> Tensor:
         """Run the modules in order."""
-        for module in self.children():
-            x = module(x)
+        for number in range(len(self.names)):  # children() leaves out the repeats of a module
+            x = self.get_submodule(str(number))(x)
         return x
 
     def model_name(self, name: str) -> str:
