@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
+from lightning_dopt.callbacks.run_state import ledger_of
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, TrainerFn
-from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
@@ -55,12 +55,12 @@ class CommReport(Callback):
         """Log the numbers of all ranks."""
         if trainer.sanity_checking or trainer.state.fn != TrainerFn.FITTING:
             return
-        ledger = _ledger(trainer)
+        ledger = ledger_of(trainer)
         shared = _of_all_ranks(trainer, ledger) if ledger is not None else {}
         pl_module.log_dict({**self._own(trainer), **shared}, sync_dist=True)
 
     def _own(self, trainer: Trainer) -> dict[str, torch.Tensor]:
-        ledger = _ledger(trainer)
+        ledger = ledger_of(trainer)
         own = {"time/elapsed_s": exact(time.monotonic() - self._started)}
         if ledger is None:
             return own
@@ -80,11 +80,6 @@ def log_facts(trainer: Trainer, pl_module: LightningModule) -> None:
     }
     for logger in trainer.loggers:
         logger.log_hyperparams({"comm_report": facts})
-
-
-def _ledger(trainer: Trainer) -> Ledger | None:
-    strategy = trainer.strategy
-    return strategy.ledger if isinstance(strategy, BaseStrategy) else None
 
 
 def _of_all_ranks(trainer: Trainer, ledger: Ledger) -> dict[str, torch.Tensor]:

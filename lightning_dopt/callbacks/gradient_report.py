@@ -12,10 +12,12 @@ from torch.optim import SGD, Optimizer
 from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt.callbacks.gradient_advice import GradientFindings
 from lightning_dopt.callbacks.gradient_measures import BUCKETS, GradientMeasure
-from lightning_dopt.lightning import Callback, DDPStrategy, LightningModule, Trainer, rank_zero_info, rank_zero_warn
+from lightning_dopt.engine import Engine
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim.curvature import largest_curvature
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.elastic import ElasticStrategy
+from lightning_dopt.strategies.lockstep import check_one_loss
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume._private_loops import accumulates
 
@@ -68,12 +70,8 @@ class GradientReport(Callback):
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse strategies that divide the model or have two losses, and curvature of a loss that is not known."""
-        strategy = trainer.strategy
-        whole = isinstance(strategy, DDPStrategy) or trainer.world_size == 1
-        if stage == "fit" and (not whole or getattr(strategy, "divides_loss", False)):
-            raise ValueError(
-                f"GradientReport: needs one loss and the whole model on each rank, not {type(strategy).__name__}"
-            )
+        if stage == "fit":
+            check_one_loss("GradientReport", trainer)
         if stage == "fit" and self.curvature and not pl_module.automatic_optimization:
             raise ValueError("GradientReport(curvature=True): needs automatic optimization")
 
@@ -102,8 +100,7 @@ class GradientReport(Callback):
         """Whether all parameters have been averaged since the last step, or are equal anyway."""
         if self.findings.alone:
             return False
-        strategy = trainer.strategy
-        if isinstance(strategy, ReplicaStrategy) and strategy.engine is not None and not strategy.engine.at_rest:
+        if (engine := _engine(trainer)) is not None and not engine.at_rest:
             return False  # the average comes later
         before, self._rounds = self._rounds, _rounds(trainer)
         return all(a != b for a, b in zip(before, self._rounds, strict=True))
@@ -151,10 +148,13 @@ def _trained(module: LightningModule) -> dict[str, Tensor]:
     return {name: p for name, p in module.named_parameters() if p.requires_grad}
 
 
+def _engine(trainer: Trainer) -> Engine | None:
+    return trainer.strategy.engine if isinstance(trainer.strategy, ReplicaStrategy) else None
+
+
 def _masks(trainer: Trainer) -> dict[str, Tensor]:
     """The trained elements of each parameter, if the plan has a mask."""
-    engine = getattr(trainer.strategy, "engine", None)
-    if not isinstance(trainer.strategy, ReplicaStrategy) or engine is None or not engine.positions:
+    if (engine := _engine(trainer)) is None or not engine.positions:
         return {}
     masks: dict[str, Tensor] = {}
     for lane, positions in zip(engine.flat.lanes, engine.positions, strict=True):
@@ -179,8 +179,7 @@ def _alone(trainer: Trainer) -> str:
 
 def _rounds(trainer: Trainer) -> list[int]:
     """Rounds so far of each sync of parameters; empty if gradients are averaged."""
-    engine = getattr(trainer.strategy, "engine", None)
-    runners = engine.runners if isinstance(trainer.strategy, ReplicaStrategy) and engine is not None else []
+    runners = [] if (engine := _engine(trainer)) is None else engine.runners
     return [runner.rounds for runner in runners if runner.sync.what.slot == "parameters"]
 
 

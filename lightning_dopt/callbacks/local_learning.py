@@ -14,7 +14,7 @@ from lightning_dopt._earlier.formats import migrated, stamp
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.lightning import Callback, DDPStrategy, LightningModule, Trainer
+from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import (
@@ -27,6 +27,7 @@ from lightning_dopt.strategies.local_learning.attachment import (
 )
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.local_learning.rules import Step
+from lightning_dopt.strategies.lockstep import check_one_loss
 from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.pipeline.runtime import Replay
 from lightning_dopt.strategies.pipeline.runtime.replay import replaced_forward
@@ -105,13 +106,9 @@ class LocalLearning(Callback):
         self._keep(trainer)
 
     def _check(self, trainer: Trainer, module: LightningModule) -> None:
-        strategy = trainer.strategy
-        if isinstance(strategy, PipelineStrategy):
+        if isinstance(trainer.strategy, PipelineStrategy):
             raise ValueError(f"{NAME}: use PipelineStrategy(schedule='local') without this callback")
-        if not (isinstance(strategy, DDPStrategy) or trainer.world_size == 1) or getattr(
-            strategy, "divides_loss", False
-        ):
-            raise ValueError(f"{NAME}: needs one loss and the whole model on each rank, not {type(strategy).__name__}")
+        check_one_loss(NAME, trainer)
         kind = type(module).__name__
         if not module.automatic_optimization:
             raise ValueError(f"{NAME}: {kind} optimizes by hand, but blocks need automatic optimization")

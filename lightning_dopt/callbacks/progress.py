@@ -15,10 +15,9 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.units import as_clock, number
-from lightning_dopt.callbacks.run_state import Traffic, last_step, loss_name, scalar, seconds_allowed
+from lightning_dopt.callbacks.run_state import Traffic, last_step, ledger_of, loss_name, scalar, seconds_allowed
 from lightning_dopt.callbacks.status_line import StatusLine, is_terminal
 from lightning_dopt.lightning import LightningModule, ProgressBar, Trainer
-from lightning_dopt.strategies.base import BaseStrategy
 
 REDRAW_SECONDS = 0.2
 WINDOW_SECONDS = 600.0
@@ -185,8 +184,7 @@ class Progress(ProgressBar):
         self._doing = "in this step", time.monotonic()
 
     def _mark(self, trainer: Trainer) -> _Mark:
-        strategy = trainer.strategy
-        waited = strategy.ledger.stall_s if isinstance(strategy, BaseStrategy) else None
+        waited = None if (ledger := ledger_of(trainer)) is None else ledger.stall_s
         return _Mark(time.monotonic(), trainer.global_step, self._items, waited)
 
     # ------------------------------------------------------------------ printing

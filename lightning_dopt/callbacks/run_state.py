@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.units import BYTES, fitting
 from lightning_dopt.callbacks import _private
-from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import DDPStrategy, Timer
 from lightning_dopt.strategies.base import BaseStrategy
@@ -30,6 +30,11 @@ def engine_of(trainer: Any, owner: str = "This callback") -> Engine:
     if not isinstance(strategy, ReplicaStrategy) or strategy.engine is None:
         raise ValueError(f"{owner}: needs a ReplicaStrategy, not {type(strategy).__name__}")
     return strategy.engine
+
+
+def ledger_of(trainer: Any) -> Ledger | None:
+    """Return the counts of what this rank has sent; ``None`` under Lightning's own strategies, which count nothing."""
+    return trainer.strategy.ledger if isinstance(trainer.strategy, BaseStrategy) else None
 
 
 def last_step(trainer: Any) -> int | None:
@@ -74,8 +79,8 @@ class Traffic:
 
     def text(self, trainer: Any) -> str:
         """Return the bytes so far, such as ``13.2 MB``, or ``~582 MB`` for an estimate; empty if they are not known."""
-        counted = isinstance(trainer.strategy, BaseStrategy)
-        if not (counted or self._per_step):
+        ledger = ledger_of(trainer)
+        if ledger is None and not self._per_step:
             return ""
-        sent = trainer.strategy.ledger.total if counted else self._per_step * trainer.global_step
-        return "~" * (not counted) + fitting(BYTES, sent).written(sent)
+        sent = self._per_step * trainer.global_step if ledger is None else ledger.total
+        return "~" * (ledger is None) + fitting(BYTES, sent).written(sent)

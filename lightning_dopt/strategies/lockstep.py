@@ -1,17 +1,24 @@
-"""The check of callbacks that change the weights of all ranks at the same step."""
+"""Checks of the strategy for callbacks that need the whole model on each rank, or steps that all ranks take together."""
 
 from __future__ import annotations
 
 from lightning_dopt.lightning import DDPStrategy, SingleDeviceStrategy, Trainer
-from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.base.strategy import BaseStrategy
-from lightning_dopt.strategies.bilevel import BilevelStrategy
-from lightning_dopt.strategies.elastic.strategy import ElasticStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
 from lightning_dopt.strategies.sites.strategy import SiteStrategy
 
-_OWN_STEPS = (AsyncStrategy, BilevelStrategy, ElasticStrategy, SequenceParallelStrategy, SiteStrategy)
+
+def check_one_loss(owner: str, trainer: Trainer, refused: tuple[type, ...] = ()) -> None:
+    """Check that each rank has the whole model and one loss for it.
+
+    Raises:
+        ValueError: the strategy divides the model or the loss, or is of a ``refused`` class.
+    """
+    strategy = trainer.strategy
+    whole = isinstance(strategy, DDPStrategy) or trainer.world_size == 1
+    if not whole or getattr(strategy, "divides_loss", False) or isinstance(strategy, refused):
+        raise ValueError(f"{owner}: needs one loss and the whole model on each rank, not {type(strategy).__name__}")
 
 
 def check_lockstep(owner: str, trainer: Trainer) -> None:
@@ -22,7 +29,11 @@ def check_lockstep(owner: str, trainer: Trainer) -> None:
     """
     strategy = trainer.strategy
     plain = isinstance(strategy, (DDPStrategy, SingleDeviceStrategy)) and not isinstance(strategy, BaseStrategy)
-    replicas = isinstance(strategy, ReplicaStrategy) and not isinstance(strategy, _OWN_STEPS) and not strategy.tolerant
+    replicas = (
+        isinstance(strategy, ReplicaStrategy)
+        and not (strategy.steps_alone or strategy.divides_loss or strategy.tolerant)
+        and not isinstance(strategy, SequenceParallelStrategy | SiteStrategy)
+    )
     if not (plain or replicas):
         raise ValueError(
             f"{owner}: changes whole models on all ranks at once, which this {type(strategy).__name__} does not allow; use 'ddp' "

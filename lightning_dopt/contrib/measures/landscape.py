@@ -14,8 +14,9 @@ from lightning_dopt._utils.tensors import at_least_float32
 from lightning_dopt._utils.tensors import copied as copied_batch
 from lightning_dopt.contrib.measures.flow import flat_gradient, flow_sharpness
 from lightning_dopt.contrib.measures.lojasiewicz import fit_lojasiewicz
-from lightning_dopt.lightning import Callback, DDPStrategy, LightningModule, Trainer, rank_zero_warn
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_dopt.strategies.base.copied import copied
+from lightning_dopt.strategies.lockstep import check_one_loss
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
 
@@ -24,14 +25,9 @@ def check_whole_model(owner: str, trainer: Trainer) -> None:
     """Refuse strategies under which rank 0 cannot compute a gradient alone.
 
     Raises:
-        ValueError: with the name of the strategy.
+        ValueError: the strategy divides the model, the sequence or the loss.
     """
-    strategy = trainer.strategy
-    divided = getattr(strategy, "divides_loss", False) or isinstance(
-        strategy, SequenceParallelStrategy | ShardedStrategy
-    )
-    if divided or not (isinstance(strategy, DDPStrategy) or trainer.world_size == 1):
-        raise ValueError(f"{owner}: needs one loss and the whole model on each rank, not {type(strategy).__name__}")
+    check_one_loss(owner, trainer, refused=(SequenceParallelStrategy, ShardedStrategy))
 
 
 class _OnCopy(Callback, ABC):
