@@ -89,6 +89,15 @@ def kept_buffers(module: nn.Module) -> Iterator[None]:
                 setattr(part, name, buffer)
 
 
+@contextmanager
+def kept_modes(*modules: nn.Module) -> Iterator[None]:
+    """After the block, these modules and all their parts are in the mode, training or evaluation, that they had before it."""
+    with ExitStack() as stack:
+        for part in (part for module in modules for part in module.modules()):
+            stack.callback(setattr, part, "training", part.training)
+        yield
+
+
 def _unexpanded(tensor: Tensor) -> Tensor:
     """Each element once: a tensor that ``expand`` has made cannot be written."""
     if tensor.is_sparse or all(tensor.stride()):

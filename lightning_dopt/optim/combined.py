@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import torch
 from torch.optim import Optimizer
+
+from lightning_dopt.optim.per_tensor import loss_of
 
 
 class Combined(Optimizer):
@@ -30,10 +31,7 @@ class Combined(Optimizer):
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Take one step with each optimizer; ``closure`` is called once, before them."""
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
+        loss = loss_of(closure)
         groups = self.param_groups
         for optimizer in self.optimizers[:-1]:
             count = len(optimizer.param_groups)

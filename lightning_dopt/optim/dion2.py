@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt._utils.tensors import local
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes
+from lightning_dopt.optim.per_tensor import loss_of
 
 Scale = Literal["adamw", "spectral"]
 
@@ -93,10 +94,7 @@ class Dion2(Optimizer):
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Take one step; a ``closure`` is called first, with gradients enabled. Collective if matrices are sharded."""
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
+        loss = loss_of(closure)
         by_ranks: dict[dist.ProcessGroup | None, list[_Matrix]] = defaultdict(list)
         for group in self.param_groups:
             for p in group["params"]:

@@ -11,16 +11,19 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 
+@torch.enable_grad()
+def loss_of(closure: Callable[[], float] | None) -> float | None:
+    """Call the closure of a step, if there is one. It runs backward, so it needs gradients, which ``step`` has turned off."""
+    return None if closure is None else closure()
+
+
 class PerTensor(Optimizer):
     """A ``torch.optim.Optimizer`` with one update rule per tensor; tensors without a gradient do not change."""
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Take one step; a ``closure`` is called first, with gradients enabled."""
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
+        loss = loss_of(closure)
         for group in self.param_groups:
             for p in group["params"]:
                 if p.grad is not None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-import torch
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.random import uniform
+from lightning_dopt.optim.per_tensor import loss_of
 
 
 class RandomScaling(Optimizer):
@@ -36,10 +36,7 @@ class RandomScaling(Optimizer):
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Take one step; ``closure`` is called once, before it."""
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
+        loss = loss_of(closure)
         first, rates = self.param_groups[0], [group["lr"] for group in self.param_groups]
         scale = -math.log(1.0 - uniform(self.seed, first["scaled_steps"]))
         first["scaled_steps"] += 1

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import signal
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch.distributed as dist
@@ -38,14 +38,10 @@ def replace_sigterm(
             before_batch()
         usual(*args)
 
-    undo_loop = patch(loop, **{name: advance if name == "advance" else before_batch})
-    undo_handler = patch(connector, _sigterm_notifier_fn=on_signal)
-
-    def undo() -> None:
-        undo_loop()
-        undo_handler()
-
-    return undo
+    undo = ExitStack()
+    undo.callback(patch(loop, **{name: advance if name == "advance" else before_batch}))
+    undo.callback(patch(connector, _sigterm_notifier_fn=on_signal))
+    return undo.close
 
 
 def replace_requeue(

@@ -9,7 +9,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt.topology._graph import log2_ceil, random_bits
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.static import check_power_of_two
-from lightning_dopt.topology.weights import UndirectedGraph
+from lightning_dopt.topology.weights import UndirectedGraph, edges_of
 
 
 class _Matching(Topology):
@@ -202,16 +202,11 @@ def check_even(owner: str, n: int) -> None:
         raise ValueError(f"{owner}(n={n}): the world size must be even; RoundRobin() supports any")
 
 
-@lru_cache(maxsize=64)
-def _edges(graph: UndirectedGraph, n: int) -> tuple[tuple[int, int], ...]:
-    return tuple((i, j) for i in range(n) for j in graph.adjacent(n, i) if i < j)
-
-
 @lru_cache(maxsize=256)
 def _matching_of(graph: UndirectedGraph, seed: int, n: int, step: int) -> tuple[int, ...]:
     """Return the partner of each rank: visit links in the order of random keys and select those with two free ends."""
     partners = list(range(n))
-    for i, j in sorted(_edges(graph, n), key=lambda ends: (random_bits(seed, step, *ends), ends)):
+    for i, j in sorted(edges_of(graph, n), key=lambda ends: (random_bits(seed, step, *ends), ends)):
         if partners[i] == i and partners[j] == j:
             partners[i], partners[j] = j, i
     return tuple(partners)

@@ -95,20 +95,22 @@ def _completed(row: dict[int, float], rank: int) -> dict[int, float]:
     return row
 
 
-def _edges(graph: UndirectedGraph, n: int) -> tuple[tuple[int, int], ...]:
+@lru_cache(maxsize=64)
+def edges_of(graph: UndirectedGraph, n: int) -> tuple[tuple[int, int], ...]:
+    """Return each link of a graph once, as a pair of ranks."""
     return tuple((i, j) for i in range(n) for j in graph.adjacent(n, i) if i < j)
 
 
 @lru_cache(maxsize=64)
 def _constant(graph: UndirectedGraph, n: int) -> float:
     """Return the best constant weight for the links of a graph."""
-    return best_constant(n, _edges(graph, n))
+    return best_constant(n, edges_of(graph, n))
 
 
 @lru_cache(maxsize=256)
 def _solved(graph: UndirectedGraph, n: int) -> tuple[dict[int, float], ...]:
     """Return the rows of the optimal matrix of a graph, without links of weight zero."""
-    edges = _edges(graph, n)
+    edges = edges_of(graph, n)
     rows: list[dict[int, float]] = [{} for _ in range(n)]
     for (i, j), weight in zip(edges, fastest(n, edges, positive=graph.weights == "fastest"), strict=True):
         if weight:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -160,16 +161,12 @@ def revealed_tokens(target: Target, batch: Any, frequencies: Callable[[int], Ten
 def _embedding(target: Target, batch: Any, tokens: Tensor) -> str:
     """The name of the first embedding that the loss looks tokens up in, not positions."""
     looked_up: list[tuple[nn.Module, Tensor]] = []
-    layers = [m for m in target.module.modules() if isinstance(m, nn.Embedding)]
-    hooks = [m.register_forward_hook(lambda m, args, _: looked_up.append((m, args[0]))) for m in layers]
-    try:
-        with torch.no_grad():
-            target.loss(batch)
-    finally:
-        for hook in hooks:
-            hook.remove()
-    for layer, indices in looked_up:
-        names = [name for name in target.update if target.own[name] is layer.weight]
+    with ExitStack() as hooks, torch.no_grad():
+        for layer in (m for m in target.module.modules() if isinstance(m, nn.Embedding)):
+            hooks.enter_context(layer.register_forward_hook(lambda m, args, _: looked_up.append((m, args[0]))))
+        target.loss(batch)
+    for used, indices in looked_up:
+        names = [name for name in target.update if target.own[name] is used.weight]
         if names and torch.isin(indices, tokens).all():
             return names[0]
     raise ValueError(

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import Metric
 
-from lightning_dopt._utils.patch import kept_buffers, patched
+from lightning_dopt._utils.patch import kept_buffers, kept_modes, patched
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.lightning import LightningModule, Trainer
 
@@ -72,16 +72,13 @@ def _captured(module: LightningModule) -> Iterator[dict[str, tuple[Any, int | No
 
     metrics = [(parent, name, child) for parent in module.modules() for name, child in _metrics(parent)]
     random = torch.get_rng_state()
-    training = [child for child in module.modules() if child.training]
-    module.eval()
     for parent, name, child in metrics:
         setattr(parent, name, copy.deepcopy(child))
     try:
-        with kept_buffers(module), patched(module, log=log):
+        with kept_modes(module), kept_buffers(module), patched(module, log=log):
+            module.eval()
             yield logged
     finally:
-        for part in training:
-            part.training = True
         for parent, name, child in metrics:
             setattr(parent, name, child)
         torch.set_rng_state(random)

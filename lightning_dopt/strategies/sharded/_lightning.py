@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from importlib import import_module
 from typing import Any
 
-from lightning_dopt._utils.patch import patched
+from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.lightning import LightningModule, ModelParallelStrategy
 
 
@@ -32,16 +33,13 @@ def without_weights() -> AbstractContextManager[None]:
 def after_evaluation(trainer: Any, call: Callable[[], None]) -> ExitStack:
     """Let ``call`` run before the hooks ``on_validation_end`` and ``on_test_end``, until the returned stack is closed."""
 
-    def first(usual: Callable[..., None]) -> Callable[..., None]:
-        def both(*args: Any, **kwargs: Any) -> None:
-            call()
-            usual(*args, **kwargs)
-
-        return both
+    def first(usual: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        call()
+        usual(*args, **kwargs)
 
     stack = ExitStack()
     for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-        stack.enter_context(patched(loop, _on_evaluation_end=first(loop._on_evaluation_end)))
+        wrap(stack, loop, "_on_evaluation_end", first)
     return stack
 
 
@@ -51,18 +49,15 @@ def after_last_batch(trainer: Any, call: Callable[[bool], None]) -> ExitStack:
     That is before logged values are reduced. It ends when the returned stack is closed.
     """
 
-    def first(last: bool, usual: Callable[[], Any]) -> Callable[[], Any]:
-        def both() -> Any:
-            call(last)
-            return usual()
-
-        return both
+    def first(last: bool, usual: Callable[[], Any]) -> Any:
+        call(last)
+        return usual()
 
     stack, loops = ExitStack(), (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop)
     for loop in loops:
-        stack.enter_context(patched(loop, _store_dataloader_outputs=first(False, loop._store_dataloader_outputs)))
+        wrap(stack, loop, "_store_dataloader_outputs", partial(first, False))
     for loop in (*loops, trainer.predict_loop):
-        stack.enter_context(patched(loop, on_run_end=first(True, loop.on_run_end)))
+        wrap(stack, loop, "on_run_end", partial(first, True))
     return stack
 
 

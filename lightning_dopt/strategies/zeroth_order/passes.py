@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from lightning_dopt._utils.patch import kept_buffers
+from lightning_dopt._utils.patch import kept_buffers, kept_modes
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.two_passes import muted
 from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
@@ -63,11 +63,7 @@ class Passes:
 def _frozen(module: nn.Module) -> Iterator[None]:
     """Within the block, BatchNorm uses its running statistics; after it, all buffers are as before."""
     norms = [m for m in module.modules() if isinstance(m, _BatchNorm) and m.training]
-    for norm in norms:
-        norm.training = False
-    try:
-        with kept_buffers(module):
-            yield
-    finally:
+    with kept_modes(*norms), kept_buffers(module):
         for norm in norms:
-            norm.training = True
+            norm.training = False
+        yield

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -67,14 +69,15 @@ def measured_times(
     of rank 0 are broadcast, so all ranks must call this. With ``device``, a copy of one unit at a time is timed there.
     """
     calls: dict[str, list[tuple[Any, Any]]] = {name: [] for name, _ in units}
+
+    def keep(name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        calls[name].append((args, kwargs))
+
     with kept_values(model.buffers()), forked_random(example.device):
-        handles = [module.register_forward_pre_hook(_recorder(calls[name]), with_kwargs=True) for name, module in units]
-        try:
-            with torch.no_grad():
-                model(example)
-        finally:
-            for handle in handles:
-                handle.remove()
+        with ExitStack() as hooks, torch.no_grad():
+            for name, module in units:
+                hooks.enter_context(module.register_forward_pre_hook(partial(keep, name), with_kwargs=True))
+            model(example)
         with forked_random(device or example.device):
             times = [_fastest(module, calls[name], repeats, device or example.device) for name, module in units]
     if dist.is_available() and dist.is_initialized():
@@ -90,13 +93,6 @@ def _fastest(module: nn.Module, calls: list[tuple[Any, Any]], repeats: int, devi
         module = copy.deepcopy(module).to(device)
         calls = tree_map_only(Tensor, lambda tensor: tensor.to(device), calls)
     return min(sum(_seconds(module, *call) for call in calls) for _ in range(repeats))
-
-
-def _recorder(calls: list[tuple[Any, Any]]) -> Callable[[nn.Module, Any, Any], None]:
-    def keep(module: nn.Module, args: Any, kwargs: Any) -> None:
-        calls.append((args, kwargs))
-
-    return keep
 
 
 def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -18,11 +18,13 @@ from lightning_dopt.comm.world import run
 
 from .checker import Report, check
 from .links import Link
-from .p2p import P2P, LocalP2P, ProcessP2P, run_simulated
+from .p2p import P2P, Comm, LocalP2P, ProcessP2P, run_simulated
 from .program import Program
 from .runner import Context, Loss, Runner, stages_of
 from .stage import Stage
 from .tied import separate, ties
+
+T = TypeVar("T")
 
 
 def first_of(part: Any) -> Tensor:
@@ -81,6 +83,9 @@ class _Pipeline(ABC):
         """The modules of a rank by pipe and stage."""
 
     @abstractmethod
+    def _run(self, comms: Sequence[Comm[T]], rank: int = 0) -> T:
+        """Run one coroutine for each rank in this process. Returns the result of ``rank``, or that of the only one."""
+
     def step(self, batch: Any, fresh: bool = True, samples: Tensor | None = None) -> Tensor:
         """Run forward and backward for one batch; adds to the gradients of the parameters, as ``loss.backward()`` does.
 
@@ -98,15 +103,17 @@ class _Pipeline(ABC):
             ValueError: The batch has tensors of several lengths, or ``samples`` are missing.
             SyncError: Another rank failed; the message names it.
         """
+        if samples is None and any(link.by_sample for link in self.links):
+            raise ValueError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
+        return self._run([runner.train(batch, fresh, samples) for runner in self.runners])
 
-    @abstractmethod
     def evaluate(self, batch: Any) -> Tensor:
         """Return the mean loss of a batch without gradients. Links are not used, and their memories do not change.
 
         The training mode of the modules is not changed: call ``eval()`` on the model before.
         """
+        return self._run([runner.evaluate(batch) for runner in self.runners])
 
-    @abstractmethod
     def forward(self, x: Tensor, to: int | None = None) -> Any:
         """Return the output of the whole model for ``x``; collective, as :meth:`step` is.
 
@@ -117,8 +124,8 @@ class _Pipeline(ABC):
             x: The input, the same on all ranks.
             to: The rank that gets the output, the others get ``None``; by default all ranks get it.
         """
+        return self._run([runner.forward(x, to) for runner in self.runners], to or 0)
 
-    @abstractmethod
     def clip_grad_norm_(self, max_norm: float, parameters: Collection[nn.Parameter] | None = None) -> Tensor:
         """Scale the gradients of all stages such that their total Euclidean norm is at most ``max_norm``.
 
@@ -134,15 +141,13 @@ class _Pipeline(ABC):
         Raises:
             ValueError: ``max_norm`` is not above 0.
         """
+        check_float("clip_grad_norm_", "max_norm", max_norm, 0.0, open_low=True)
+        return self._run([runner.sums.clip(max_norm, parameters) for runner in self.runners])
 
     def parameters(self) -> Iterator[nn.Parameter]:
         """Parameters that are trained in this process; a simulated pipeline has one copy for each rank that holds them."""
         for runner in self.runners:
             yield from runner.parameters()
-
-    def _check_samples(self, samples: Tensor | None) -> None:
-        if samples is None and any(link.by_sample for link in self.links):
-            raise ValueError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
 
     def state_dict(self) -> dict[str, Any]:
         """Steps taken and memories of the links, for each rank in this process."""
@@ -226,19 +231,6 @@ class Pipeline(_Pipeline):
         """Bytes that this rank sent, and seconds that it waited."""
         return self.runners[0].p2p.ledger
 
-    def step(self, batch: Any, fresh: bool = True, samples: Tensor | None = None) -> Tensor:
-        """See :meth:`SimulatedPipeline.step`."""
-        self._check_samples(samples)
-        return run(self.runners[0].train(batch, fresh, samples))
-
-    def evaluate(self, batch: Any) -> Tensor:
-        """See :meth:`SimulatedPipeline.evaluate`."""
-        return run(self.runners[0].evaluate(batch))
-
-    def forward(self, x: Tensor, to: int | None = None) -> Any:
-        """See :meth:`SimulatedPipeline.forward`."""
-        return run(self.runners[0].forward(x, to))
-
     def share(self, owner: int, tensor: Tensor, label: str) -> Tensor:
         """Broadcast a tensor of one rank; collective.
 
@@ -249,10 +241,8 @@ class Pipeline(_Pipeline):
         """
         return run(self.runners[0].share(owner, tensor, label))
 
-    def clip_grad_norm_(self, max_norm: float, parameters: Collection[nn.Parameter] | None = None) -> Tensor:
-        """See :meth:`SimulatedPipeline.clip_grad_norm_`."""
-        check_float("clip_grad_norm_", "max_norm", max_norm, 0.0, open_low=True)
-        return run(self.runners[0].sums.clip(max_norm, parameters))
+    def _run(self, comms: Sequence[Comm[T]], rank: int = 0) -> T:
+        return run(comms[0])
 
 
 class SimulatedPipeline(_Pipeline):
@@ -299,20 +289,5 @@ class SimulatedPipeline(_Pipeline):
         """Bytes that each rank sent."""
         return [runner.p2p.ledger for runner in self.runners]
 
-    def step(self, batch: Any, fresh: bool = True, samples: Tensor | None = None) -> Tensor:
-        """See :meth:`Pipeline.step`."""
-        self._check_samples(samples)
-        return run_simulated([runner.train(batch, fresh, samples) for runner in self.runners])[0]
-
-    def evaluate(self, batch: Any) -> Tensor:
-        """See :meth:`Pipeline.evaluate`."""
-        return run_simulated([runner.evaluate(batch) for runner in self.runners])[0]
-
-    def forward(self, x: Tensor, to: int | None = None) -> Any:
-        """See :meth:`Pipeline.forward`."""
-        return run_simulated([runner.forward(x, to) for runner in self.runners])[to or 0]
-
-    def clip_grad_norm_(self, max_norm: float, parameters: Collection[nn.Parameter] | None = None) -> Tensor:
-        """See :meth:`Pipeline.clip_grad_norm_`."""
-        check_float("clip_grad_norm_", "max_norm", max_norm, 0.0, open_low=True)
-        return run_simulated([runner.sums.clip(max_norm, parameters) for runner in self.runners])[0]
+    def _run(self, comms: Sequence[Comm[T]], rank: int = 0) -> T:
+        return run_simulated(comms)[rank]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._utils.patch import ignore
+from lightning_dopt._utils.patch import ignore, patched
 
 
 class _ReachedNetwork(BaseException):
@@ -135,17 +135,6 @@ def replaced_forward(
         for name, value in dictionary.items():
             log(name, value, *args, **kwargs)
 
-    replaced: list[tuple[nn.Module, str, Callable[..., Any]]] = [(network, "forward", forward)]
-    for name, function in (("log", log), ("log_dict", log_dict)) if log is not None else ():
-        replaced += [(module, name, function)] if hasattr(module, name) else []
-    before = [vars(owner).get(name) for owner, name, _ in replaced]
-    for owner, name, function in replaced:
-        vars(owner)[name] = function
-    try:
+    logs = {"log": log, "log_dict": log_dict} if log is not None else {}
+    with patched(network, forward=forward), patched(module, **{k: v for k, v in logs.items() if hasattr(module, k)}):
         yield
-    finally:
-        for (owner, name, _), old in zip(replaced, before, strict=True):
-            if old is None:
-                del vars(owner)[name]
-            else:
-                vars(owner)[name] = old

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_dopt._utils.patch import kept_modes
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.point_to_point import no_answer
 
@@ -98,24 +100,16 @@ class _TorchRunner(Runner):
     def _shapes(self) -> Iterator[dict[int, tuple[Any, Any]]]:
         """Record input and output of each stage of this rank, in evaluation mode, so that running statistics do not change."""
         seen: dict[int, tuple[Any, Any]] = {}
-        modes = [(module, module.training) for stage in self.stages.values() for module in stage.modules()]
 
-        def watch(number: int) -> Callable[[nn.Module, Any, Any], None]:
-            def hook(module: nn.Module, args: Any, output: Any) -> None:
-                seen[number] = args[0], output
+        def keep(number: int, module: nn.Module, args: Any, output: Any) -> None:
+            seen[number] = args[0], output
 
-            return hook
-
-        handles = [stage.register_forward_hook(watch(number)) for (_, number), stage in self.stages.items()]
-        try:
-            for module, _ in modes:
-                module.training = False
+        with kept_modes(*self.stages.values()), ExitStack() as hooks:
+            for (_, number), stage in self.stages.items():
+                hooks.enter_context(stage.register_forward_hook(partial(keep, number)))
+                for module in stage.modules():
+                    module.training = False
             yield seen
-        finally:
-            for handle in handles:
-                handle.remove()
-            for module, was in modes:
-                module.training = was
 
 
 TorchPipeline._runner = _TorchRunner

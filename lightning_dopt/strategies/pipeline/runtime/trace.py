@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import inspect
 import operator
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
+
+from lightning_dopt._utils.patch import kept_modes
 
 from .stage import Unit
 
@@ -50,7 +51,8 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
             )
     graphs = []
     for training in (False, True):
-        with _mode(model, training):
+        with kept_modes(model):
+            model.train(training)
             try:
                 graphs.append(_Tracer(opened).trace(model, concrete_args=_defaults(model)))
             except Exception as error:
@@ -138,7 +140,8 @@ class Values(fx.Interpreter):
 def values(model: nn.Module, graph: fx.Graph, example: Tensor) -> dict[fx.Node, Any]:
     """Result of each node for an example: ``(shape, dtype)`` of a tensor, or the value."""
     interpreter = Values(model, graph)
-    with _mode(model, False), torch.no_grad():
+    with kept_modes(model), torch.no_grad():
+        model.train(False)
         interpreter.run(example)
     return interpreter.seen
 
@@ -171,17 +174,6 @@ def _without_defaults(graph: fx.Graph) -> None:
         comparison = node.op == "call_function" and node.target is operator.eq and node.args[0] in gone
         if (checks or comparison or node in gone) and not node.users:
             graph.erase_node(node)
-
-
-@contextmanager
-def _mode(model: nn.Module, training: bool) -> Iterator[None]:
-    before = [(module, module.training) for module in model.modules()]
-    model.train(training)
-    try:
-        yield
-    finally:
-        for module, was in before:
-            module.training = was
 
 
 class Unchanged:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.patch import kept_modes
 
 from .layers import arguments, find_experts
 
@@ -228,9 +229,7 @@ def _permute(tensors: Sequence[Tensor], order: Tensor) -> None:
 def _probe(mixture: nn.Module, router: Tensor) -> Tensor:
     """Return the outputs of a mixture for fixed random tokens."""
     tokens = torch.randn(1, 64, router.shape[1], generator=torch.Generator().manual_seed(0)).to(router)
-    with ExitStack() as stack:
-        for part in mixture.modules():
-            stack.callback(setattr, part, "training", part.training)
+    with kept_modes(mixture):
         output = mixture.eval()(tokens)
     first: Tensor = output[0] if isinstance(output, tuple) else output
     return first.float().cpu()

@@ -145,11 +145,8 @@ def before_sharding(call: Callable[[list[nn.Parameter], Any], None]) -> Iterator
         call(params, mesh_info.mesh)
         usual(group, params, modules, mesh_info, *args, **kwargs)
 
-    FSDPParamGroup.__init__ = create  # type: ignore[method-assign,assignment]
-    try:
+    with patched(FSDPParamGroup, __init__=create):
         yield
-    finally:
-        FSDPParamGroup.__init__ = usual  # type: ignore[method-assign]
 
 
 def before_numbers(convert: Callable[[Any], Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -67,12 +68,8 @@ class Message:
 
 def _merged(parts: Parts) -> Iterator[tuple[int, int, bool]]:
     """Merge neighboring parts of the same kind into runs ``(first, last, exact)``."""
-    first = last = 0
-    kind: bool | None = None
-    for count, exact in parts:
-        if exact != kind and last > first and kind is not None:
-            yield first, last, kind
-            first = last
-        kind, last = exact, last + count
-    if last > first and kind is not None:
-        yield first, last, kind
+    last = 0
+    for exact, run in groupby(parts, key=lambda part: part[1]):
+        first, last = last, last + sum(count for count, _ in run)
+        if last > first:
+            yield first, last, exact
