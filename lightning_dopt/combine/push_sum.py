@@ -66,9 +66,8 @@ class PushSum(WeightedSum):
         numerator, total = torch.zeros_like(value), torch.zeros_like(weight)
         for j in sorted(got):
             numerator.add_(got[j][:nbytes].view(value.dtype), alpha=weights[j])
-            total.add_(
-                got[j][nbytes:].clone().view(torch.float64), alpha=weights[j]
-            )  # clone: the slice may not be aligned
+            # A copy, since the slice may not be aligned for float64.
+            total.add_(got[j][nbytes:].clone().view(torch.float64), alpha=weights[j])
         weight.copy_(total)
         last.copy_(numerator.div_(total.to(numerator.dtype)))
         return numerator

@@ -376,9 +376,8 @@ class Channel:
         if moved is None:
             own = self._note_sent(own, wire)
         self._sent(wire)
-        large = (
-            self.overwrites and mean is not message and mean.numel() > PART // 4
-        )  # else a copy costs more than it frees
+        # A large mean is copied into the message and freed; for a small one the copy costs more than it frees.
+        large = self.overwrites and mean is not message and mean.numel() > PART // 4
         return own, message.copy_(mean.view(-1)) if large else mean
 
     def _relayed(

@@ -38,13 +38,14 @@ class InnerOptimizers:
     def __init__(self, optimizers: Sequence[Optimizer], parameters: Mapping[str, Tensor]) -> None:
         self._optimizers = list(optimizers)
         self._names = {id(p): name for name, p in parameters.items()}
+        # Indices of groups, not the groups themselves: restoring an optimizer replaces them.
         self._places = {
             self._names[id(p)]: (optimizer, k)
             for optimizer in optimizers
             for k, group in enumerate(optimizer.param_groups)
             for p in group["params"]
             if id(p) in self._names
-        }  # not the groups themselves: restoring an optimizer replaces them
+        }
         self._corrections: Sequence[BoundCorrection] = ()
         self._hidden: list[tuple[Mapping[str, Any], list[Tensor], list[Tensor]]] = []
         self._handles: list[RemovableHandle] = []

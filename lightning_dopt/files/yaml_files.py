@@ -71,9 +71,8 @@ def check_yaml(text: str, name: str) -> None:
     try:
         _check_extent(text, name)
     except yaml.scanner.ScannerError as error:
-        if "nesting depth" in str(
-            error.problem
-        ):  # newer versions of PyYAML meet a limit of their own as they look ahead
+        # Newer versions of PyYAML meet a limit of their own as they look ahead.
+        if "nesting depth" in str(error.problem):
             _check_extent(text[: error.problem_mark.index], name)
         raise
     root = yaml.compose(text, _SafeLoader)

@@ -38,9 +38,8 @@ def fedzip(sync_every: int = 8, ratio: float = 0.01, clusters: int = 3, feedback
     codec = FedZip(ratio, clusters)
     if feedback:
         return Plan([Sync(when=Every(sync_every), signal="delta", codec=ErrorFeedback(codec))])
-    return Plan(
-        [Sync(when=Every(sync_every), signal="delta", codec=codec, transport="all_gather")]
-    )  # else a plan adds it
+    # Without a named transport, the plan would add error feedback.
+    return Plan([Sync(when=Every(sync_every), signal="delta", codec=codec, transport="all_gather")])
 
 
 @method_options

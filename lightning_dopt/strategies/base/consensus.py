@@ -87,9 +87,8 @@ class ConsensusModel:
             self.distance = float(distance) if engine.step else None
         with torch.no_grad():
             swap = WeightSwap(engine, means, self._other_means())
-        kept: dict[Hashable, Tensor] = dict(
-            enumerate(swap.away)
-        )  # they hold the means again whenever the swap is undone
+        # They hold the means again whenever the swap is undone.
+        kept: dict[Hashable, Tensor] = dict(enumerate(swap.away))
         self.known.keep(kept | {"buffers": means[-1]})
         self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
         return swap

@@ -50,9 +50,8 @@ class OptimizerIndex:
         if any(isinstance(o, LBFGS) for o in optimizers):
             raise ValueError("LBFGS evaluates the loss a different number of times on each rank; use another optimizer")
         self._replace_stale()
-        self._places = {
-            id(p): (o, k) for o in optimizers for k, g in enumerate(o.param_groups) for p in g["params"]
-        }  # not the groups themselves: restoring an optimizer replaces them
+        # Indices of groups, not the groups themselves: restoring an optimizer replaces them.
+        self._places = {id(p): (o, k) for o in optimizers for k, g in enumerate(o.param_groups) for p in g["params"]}
         names = {id(p): n for n, p in self.trainable.items()}
         self.groups = [
             [names[id(p)] for g in o.param_groups for p in g["params"] if id(p) in names] for o in optimizers

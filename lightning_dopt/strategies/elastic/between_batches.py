@@ -97,9 +97,8 @@ class BetweenBatches(Callback):
             with self.changing():
                 rounds.after_step()
         self.ticked = engine.step
-        if (
-            engine.step >= self.total and trainer.global_step < engine.step
-        ):  # it has missed steps, and the others have finished
+        # It has missed steps, and the others have finished.
+        if engine.step >= self.total and trainer.global_step < engine.step:
             trainer.should_stop = True
         members = float(rounds.world.size)
         pl_module.log("comm/workers", members, on_step=True, on_epoch=False)

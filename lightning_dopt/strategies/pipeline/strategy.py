@@ -293,9 +293,8 @@ class PipelineStrategy(PipelineEvaluation):
         self._undo += [staged.sync_metric(m, several) for m in module.modules() if isinstance(m, Metric)]
         if not fitting:
             return
-        self.precision_plugin = (
-            self.precision_plugin
-        )  # keeps the default plugin, which the property creates at each access
+        # Keeps the default plugin, which the property creates at each access.
+        self.precision_plugin = self.precision_plugin
         self._undo.append(staged.clip_for(self.precision_plugin))
         self.steps = 0
         assert self.pipeline is not None

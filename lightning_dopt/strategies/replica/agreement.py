@@ -92,9 +92,8 @@ class Agreement(Collectives):
         assert self._changes is not None
         self.look_for_writes()
         carrier, trained = self.engine.carrier, self._changes.trained
-        if (
-            trained and self.engine.world.leave_out is None
-        ):  # on all ranks alike: new layers need mean gradients at once
+        # On all ranks alike: new layers need mean gradients at once.
+        if trained and self.engine.world.leave_out is None:
             carrier = None
         return self._agree(stop, Place.BATCH) if carrier is None else self._ask(stop, trained, carrier)
 

@@ -67,9 +67,8 @@ def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
     _, first_parts, first_node = reports[min(reports)]
     for _, theirs, node in reports.values():
         for main, has_files in theirs.items():
-            if (
-                has_files and main not in first_parts
-            ):  # a kill during the first save leaves the folder on the first node
+            # A kill during the first save leaves the folder on the first node.
+            if has_files and main not in first_parts:
                 raise FileNotFoundError(
                     f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
                     f"{main}.replicas away there to start from the beginning"

@@ -303,10 +303,8 @@ class SiteRounds(Callback):
         """What all ranks need to know after a sync."""
         site, traffic = self.site, self.site.client.traffic
         payload, overhead = self._reported
-        self._reported = (
-            site.sender.payload,
-            max(overhead, traffic.sent - site.sender.payload),
-        )  # snapshots, offers and records
+        # The overhead consists of snapshots, offers and records.
+        self._reported = (site.sender.payload, max(overhead, traffic.sent - site.sender.payload))
         self._ledger.sent(LABEL, self._reported[0] - payload, self._reported[1] - overhead)
         numbers = {
             "comm/sites": len({offer.number for offer in site.head.counted}),

@@ -332,9 +332,8 @@ class Runner:
         place = (pipe, boundary, run.signatures[m])
         known = self.specs.get(place) if run.train else None
         spec = known or run.learned.get(place) if what == "gradient" else known
-        if (
-            spec is None
-        ):  # both ends decide by what they knew before this step, so the order of micro-batches does not matter
+        # Both ends decide by what they knew before this step, so the order of micro-batches does not matter.
+        if spec is None:
             buffer = torch.zeros(DIMENSIONS + 2, dtype=torch.int64)
             tag = self._tag("shape of activation", pipe, boundary, m)
             header = yield self.p2p.irecv(peer, tag, buffer, "shapes")

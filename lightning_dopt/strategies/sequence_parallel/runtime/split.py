@@ -255,9 +255,8 @@ def _attend_to_earlier(
     bias = causal_lower_right(1, 1)  # it allocates memory of its size, which it never uses
     bias.seq_len_q, bias.seq_len_kv = query.shape[-2], key.shape[-2]
     if torch.is_autocast_enabled(kind := query.device.type) and query.dtype != torch.float64:
-        query, key, value = (
-            x.to(torch.get_autocast_dtype(kind)) for x in (query, key, value)
-        )  # the bias comes before autocast
+        # The bias comes before autocast.
+        query, key, value = (x.to(torch.get_autocast_dtype(kind)) for x in (query, key, value))
     with patched(functional, scaled_dot_product_attention=usual):  # the bias looks the function up
         output: Tensor = usual(query, key, value, bias, dropout_p, False, **options)
     return output

@@ -56,9 +56,8 @@ def settings(url: str, options: Mapping[str, Any]) -> Settings:
     variables = {
         name.removeprefix(prefix).lower(): v for name, v in os.environ.items() if name.startswith(prefix) and v
     }
-    client: dict[str, Any] = {
-        name: value for name, value in variables.items() if _is_of_client(name)
-    }  # obstore would drop them
+    # Options of the HTTP client are passed apart, since obstore would drop them.
+    client: dict[str, Any] = {name: value for name, value in variables.items() if _is_of_client(name)}
     client |= dict(config.pop("client_options", {}))
     client |= {name: config.pop(name) for name in list(config) if _is_of_client(name)}
     made = Settings(config, client, provider)

@@ -110,9 +110,8 @@ class Pace:
 
     def heartbeats_wanted(self) -> bool:
         """Return whether sites write heartbeats now. Files of a synchronized folder appear too irregularly."""
-        may_be_many = (
-            not self.history.head.offers and self.member.number >= BEATING_SITES
-        )  # no record has counted them yet
+        # No record has counted them yet.
+        may_be_many = not self.history.head.offers and self.member.number >= BEATING_SITES
         return self.member.options.closer is None and self.timing().beats and not may_be_many
 
     def rest(self) -> None:
