@@ -29,7 +29,7 @@ def with_checksum(payload: Tensor, stamp: int) -> Tensor:
 
 def is_intact(message: Tensor, stamp: int) -> Tensor:
     """Return whether a message with checksum is undamaged and has this stamp: one bool, on the device of the message."""
-    checksum = message[-CHECKSUM_BYTES:].clone().view(torch.int64)
+    checksum = message[-CHECKSUM_BYTES:].clone().view(torch.int64)  # a copy is aligned for int64
     return (checksum == digest(message[:-CHECKSUM_BYTES], stamp)).view(())
 
 
@@ -96,11 +96,11 @@ def _host_digest(data: Tensor, stamp: int) -> int:
     if whole < length:
         tail = int.from_bytes(octets[whole:].tobytes(), "little")
         total += (tail ^ tail >> 32) * (key(length, whole) | 1)
-    return (total + 2**63) % 2**64 - 2**63
+    return (total + 2**63) % 2**64 - 2**63  # wraps around as int64 does on a device
 
 
 def _words(data: Tensor) -> Tensor:
-    aligned = data.is_contiguous() and data.storage_offset() % 8 == 0
+    aligned = data.is_contiguous() and data.storage_offset() % 8 == 0  # else view() refuses int64
     return (data if aligned else data.clone(memory_format=torch.contiguous_format)).view(torch.int64)
 
 

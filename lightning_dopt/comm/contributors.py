@@ -68,6 +68,7 @@ class Contributors:
             self.timing.end_round(time.monotonic(), 0.0, True)
             return list(range(self.size))
         key = f"{self._name}/{number}"
+        # One atomic add both counts this rank and tells it its place.
         come = self._store.add(f"{key}/come", 1 + _BACK * self.timing.absent + _ASKS * self.timing.asks)
         ended, place = come >= _ENDED, come % _BACK
         if not ended and place == self.size:
@@ -113,7 +114,7 @@ class Contributors:
         return sorted(map(int, names))
 
     def _delete_old(self, written: list[str]) -> None:
-        """Delete what no rank can need any more: none is so far behind."""
+        """Delete the keys of old rounds. No rank needs them, since none is more than :data:`AHEAD` rounds behind."""
         self._written.append(written)
         if len(self._written) > 2 * AHEAD:
             for key in self._written.popleft():
@@ -121,7 +122,7 @@ class Contributors:
 
 
 def _own_connection(timeout: timedelta) -> Any:
-    """Connect to the store of the default process group again: who waits for an answer blocks the connection for others."""
+    """Connect to the store of the default process group again: a thread that waits for a key blocks its connection."""
     store = default_store()
     if store is None:
         raise RuntimeError("leave_out: this version of torch does not give access to its key-value store")
@@ -149,7 +150,7 @@ class Unclaimed:
         """Forget the messages that contributors have received, and wait for ranks that are ``AHEAD`` rounds behind.
 
         Raises:
-            SyncError: such a rank does not come.
+            SyncError: a rank that is so far behind does not come.
         """
         for rank, rounds in enumerate(self._rounds):
             with self.world.peer_errors(rank, label, self.world.step, time.perf_counter()):
@@ -210,7 +211,7 @@ class PartialReduce:
 
     def _total(self, own: Tensor) -> Tensor:
         first, *others = [own if j == self.world.rank else self.boxes[j] for j in self.ranks]
-        total = first.clone()
+        total = first.clone()  # late ranks may receive it long after `own` has changed
         for part in others:
             self.fold(total, part)
         return total
@@ -232,6 +233,7 @@ class PartialGather:
         self.works = [world.post(dist.irecv, out[j], j, tag, 1) for j in world.present if j != world.rank]
         if world.contributes:
             out[world.rank] = payload
+            # A copy, since late ranks receive it after the caller has reused the payload.
             self.works += send_to_all(world, payload.clone(), tag, unclaimed)
 
     def wait(self) -> None:

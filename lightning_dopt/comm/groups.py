@@ -65,7 +65,7 @@ def connect(group: dist.ProcessGroup) -> None:
         return
     token = torch.zeros(1, dtype=torch.int32, device=kind)
     dist.all_reduce(token, group=group)
-    token.item()
+    token.item()  # with NCCL the all-reduce returns before it has run
 
 
 def patience(timeout: timedelta) -> float:
@@ -78,12 +78,12 @@ def complete(work: Any, timeout: timedelta) -> None:
     """Block until an operation on a device is complete. With NCCL, ``work.wait()`` only makes the device wait.
 
     Raises:
-        DistBackendError: it is not complete within the :func:`patience` of ``timeout``.
+        DistBackendError: the operation is not complete within the :func:`patience` of ``timeout``.
     """
     start, limit = time.monotonic(), patience(timeout)
     while not work.is_completed():
         waited = time.monotonic() - start
         if waited > limit:
             raise dist.DistBackendError(f"the device has not completed the operation within {limit:g} s")
-        time.sleep(min(waited / 100, 0.01))
+        time.sleep(min(waited / 100, 0.01))  # polling adds at most 1 % to the wait
     work.wait()

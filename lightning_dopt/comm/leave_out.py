@@ -73,7 +73,7 @@ class LeaveOut:
 
     def state_dict(self, now: float) -> dict[str, float | None]:
         """Return the timing relative to ``now``."""
-        since = None if self.began is None else now - self.began
+        since = None if self.began is None else now - self.began  # the next process has another clock
         return {"missed": self.missed, "since": since, "seconds": self.seconds, "absent": self.absent}
 
     def load_state_dict(self, state: dict[str, float | None], now: float) -> None:

@@ -41,7 +41,7 @@ class Ledger:
     _spans: list[tuple[str, Any, Any]] = field(default_factory=list, repr=False, compare=False)
     waits: Waits = field(default_factory=Waits, repr=False, compare=False)
     outside: Tally | None = field(default=None, repr=False, compare=False)
-    """What the strategy sends outside the plan; ``None`` without a strategy."""
+    """The bytes that the strategy sends outside the plan; ``None`` without a strategy."""
 
     def entry(self, label: str) -> Entry:
         """Return the counters of one sync; they are created on first use."""
@@ -65,7 +65,7 @@ class Ledger:
         self._collect()
 
     def _collect(self) -> None:
-        while self._spans and self._spans[0][2].query():
+        while self._spans and self._spans[0][2].query():  # query() does not wait for the device
             label, start, end = self._spans.pop(0)
             self.stalled(label, start.elapsed_time(end) / 1000.0)
 

@@ -76,7 +76,7 @@ class Links:
         pause = self._paused.get(j)
         if pause is None or step <= pause.since:
             return False
-        if step != pause.last:
+        if step != pause.last:  # counted once in a step, however often it is asked
             if pause.left == 0:
                 del self._paused[j]
                 return False
@@ -105,7 +105,7 @@ class Links:
         late = waited > self.patience
         if late:
             self._delayed_at = step
-        if (sent | got) & SLOW:
+        if (sent | got) & SLOW:  # both ends know both bytes, so they pause together
             self._paused[j] = _Pause(self.rest, step)
             self._slow.discard(j)
         elif late and not got & DELAYED:

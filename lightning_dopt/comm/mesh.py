@@ -24,7 +24,7 @@ class Mesh:
         **sizes: The number of ranks along each axis.
 
     Raises:
-        ValueError: their product is not the world size.
+        ValueError: the product of the sizes is not the world size.
     """
 
     def __init__(self, timeout: timedelta, **sizes: int) -> None:
@@ -58,7 +58,7 @@ class Mesh:
         """
         key = (axis, backend, purpose)
         if key not in self._groups:
-            for row in self.rows(axis):
+            for row in self.rows(axis):  # torch needs every rank to create every group, in one order
                 made = new_group(row, self.timeout, backend)
                 if self._rank in row:
                     self._groups[key] = made

@@ -1,4 +1,4 @@
-"""What a process sends outside its plan: the start, agreements, metrics and checkpoints.
+"""Counts the bytes that a process sends outside its plan: the start, agreements, metrics and checkpoints.
 
 These messages use the default process group, from many places that know no ledger. So there is one tally for each process.
 """
@@ -16,7 +16,7 @@ class Tally:
     """The bytes that this rank has sent outside its plan in one fit, and in those that it continues."""
 
     bytes: int = 0
-    fit: int = field(default_factory=lambda: uuid.uuid4().int >> 66)
+    fit: int = field(default_factory=lambda: uuid.uuid4().int >> 66)  # not from a generator that users seed
     """Identifies the fit in checkpoints."""
     before: int = 0
     """The part of :attr:`bytes` that earlier fits have sent."""

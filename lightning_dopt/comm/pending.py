@@ -29,7 +29,7 @@ class PendingWork(Pending):
         keep: object = None,
     ) -> None:
         self.world, self.works, self.result, self.label, self.peers = world, works, result, label, peers
-        self.step = world.step
+        self.step = world.step  # errors name the step of the send, not that of the wait
         self.done = done
         self.keep = keep  # tensors that must stay alive until the transfer ends
         self.device = _device_of(keep)

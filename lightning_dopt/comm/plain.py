@@ -42,7 +42,7 @@ def allowed() -> Iterator[None]:
     global _blocks
     with _lock:
         if not _blocks:
-            theirs = torch.serialization.get_safe_globals()
+            theirs = torch.serialization.get_safe_globals()  # what the user has allowed must stay allowed
             _added.enter_context(_safe_globals([kind for kind in _TYPES if kind not in theirs]))
         _blocks += 1
     try:
@@ -78,7 +78,7 @@ def pack(value: Any) -> Tensor:
         torch.save(value, file)
         data = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
         if data.numel() < _LARGE:  # larger values are states that the package itself sends
-            unpack(data)
+            unpack(data)  # so that the sender gets the error, not its receivers
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise TypeError(
             f"{type(value).__name__} cannot be sent: ranks take only plain data from each other, such as numbers, texts, tensors "
@@ -127,7 +127,7 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
     sizes = torch.zeros(dist.get_world_size(group), dtype=torch.int64, device=device)
     sizes[dist.get_rank(group)] = data.numel()
     dist.all_reduce(sizes, group=group)
-    box = torch.zeros(int(sizes.max()), dtype=torch.uint8, device=device)
+    box = torch.zeros(int(sizes.max()), dtype=torch.uint8, device=device)  # all_gather needs equal lengths
     box[: data.numel()] = data.to(device)
     boxes = [torch.empty_like(box) for _ in sizes]
     dist.all_gather(boxes, box, group=group)

@@ -46,7 +46,7 @@ class PointToPoint(World):
     def waiting_step(self, step: int | None) -> None:
         self._waiting_step = step
         if isinstance(self.whole, PointToPoint):
-            self.whole.waiting_step = step
+            self.whole.waiting_step = step  # the strategy asks only the whole world
 
     def sync_error(self, label: str, step: int, peers: str, waited: float, error: Exception) -> SyncError:
         """Return the error to raise after communication with ``peers`` failed."""

@@ -45,7 +45,7 @@ class _RoundBegins(Pending):
         world.waiting_step, world.ledger.waits.now = self.step, Waiting(self.step, f"sync '{self.label}'")
         try:
             ranks = world.agree_on_contributors(self.label)
-        except SyncError:
+        except SyncError:  # it is a RuntimeError, and already names the rank
             raise
         except (RuntimeError, dist.DistError) as error:
             raise world.sync_error(self.label, self.step, "some rank", time.perf_counter() - start, error) from error
@@ -101,6 +101,7 @@ class ProcessGroupWorld(PointToPoint):
         rank, size = dist.get_rank(group), dist.get_world_size(group)
         name, used = type(self).__name__, backend or dist.get_backend(group)
         timing = make_leave_out(name, leave_out, patience, size, on_lost_peer)
+        # With leave_out, patience is the time of a round and pauses no link.
         links = make_links(rank, size, on_lost_peer, None if leave_out else patience, rest, name)
         if (links is not None or timing is not None) and used != "gloo":
             raise ValueError(
@@ -117,6 +118,7 @@ class ProcessGroupWorld(PointToPoint):
             self.diagnose = diagnose
         self.leave_out = timing
         if timing is not None:
+            # A name in the store that no earlier fit has used, drawn without the generators that users seed.
             token = torch.randint(2**62, (1,), generator=torch.Generator().manual_seed(time.time_ns() % 2**62))
             dist.broadcast(token, self._global(0), group=made)
             self._contributors = Contributors(f"dopt/rounds/{int(token)}", rank, size, timing, timeout)
@@ -141,7 +143,7 @@ class ProcessGroupWorld(PointToPoint):
                 "ProcessGroupWorld: sites need all processes and on_lost_peer='end' without patience; use topology=Complete()"
             )
         backend = dist.get_backend(self.group)
-        made = [_new_group(list(row), self.timeout, backend) for row in rows]
+        made = [_new_group(list(row), self.timeout, backend) for row in rows]  # torch needs all ranks for each group
         own = made[next(k for k, row in enumerate(rows) if self.rank in row)]
         assert isinstance(own, dist.ProcessGroup)
         return ProcessGroupWorld(self.timeout, clock=self.clock, diagnose=self.diagnose, group=own)
@@ -159,7 +161,7 @@ class ProcessGroupWorld(PointToPoint):
 
     @property
     def _partial(self) -> bool:
-        """Return whether the current round has ended without some ranks."""
+        """Whether the current round has ended without some ranks."""
         return self.leave_out is not None and self.weights is not None
 
     def _start(
@@ -224,7 +226,7 @@ class ProcessGroupWorld(PointToPoint):
             if total:
                 into(total[0], value)
             else:
-                total.append(value.clone())
+                total.append(value.clone())  # the first is rank 0's own tensor
 
         def result(out: Tensor) -> Tensor:
             return tensor.copy_(out.view(tensor.dtype).view(tensor.shape))
@@ -395,6 +397,7 @@ class ProcessGroupWorld(PointToPoint):
             done = self.clock.post(seconds) if self.clock is not None else 0.0
             return PendingNeighbors(self, send, boxes, label, done)
         tag = self.next_tag()
+        # One batch: with NCCL, separate sends and receives of two neighbors could wait for each other.
         ops = [dist.P2POp(dist.irecv, box, self._global(j), self.group, tag) for j, box in boxes.items()]
         ops += [dist.P2POp(dist.isend, t, self._global(j), self.group, tag) for j, t in sorted(send.items())]
         peers = f"rank(s) {', '.join(map(str, sorted({*send, *receive})))}"

@@ -104,7 +104,7 @@ class RankZeroCollective(Pending):
                 works[j] = [world.post(dist.isend, head, j, self.tag, 2)]
                 if answer.numel():
                     works[j].append(world.post(dist.isend, answer, j, self.tag))
-        for j, posted in works.items():
+        for j, posted in works.items():  # all sends are posted first, so that a slow rank delays no other
             with world.peer_errors(j, self.label, self.step, start):
                 for work in posted:
                     work.wait()

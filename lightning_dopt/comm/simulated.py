@@ -208,6 +208,7 @@ class SimulatedWorld(World):
         def finish(operation: _Operation) -> Tensor:
             self.present = self._sources or sorted(operation.inputs)
             if operation.result is None:
+                # Once, by the first rank that waits: each rank then overwrites its input with the result.
                 operation.result = combine([operation.inputs[j].clone() for j in self.present])
             return tensor.copy_(operation.result)
 

@@ -60,7 +60,7 @@ class _Trip:
                     work.wait()
                 while not (on_host or work.is_completed() or self._ended.wait(_POLL)):
                     pass
-        except Exception as error:
+        except Exception as error:  # wait() raises it in the thread that trains
             self._error = error
         self._seconds = time.perf_counter() - self._began
 

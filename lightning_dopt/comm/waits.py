@@ -36,6 +36,7 @@ class Waits:
 
     def oldest(self) -> Waiting | None:
         """Return the first communication that the device or this process still waits for. Any thread may ask."""
+        # list() copies: the training thread may append meanwhile.
         return next((waiting for event, waiting in list(self._queued) if not event.query()), self.now)
 
     def __getstate__(self) -> dict[str, Any]:

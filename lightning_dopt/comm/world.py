@@ -118,7 +118,7 @@ class World(ABC):
             self.parts[name].whole = self
         made = self.parts[name]
         made.fast = fast
-        made.ledger, made.clock = self.ledger, self.clock
+        made.ledger, made.clock = self.ledger, self.clock  # at each call, since the owner may have replaced them
         return made
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> World:
@@ -153,8 +153,8 @@ class World(ABC):
     def begin_round(self, label: str) -> Pending:
         """Agree with the other ranks on the contributors of a round, see :attr:`leave_out`. Result: the contributors.
 
-        They stay those of all reductions and of :meth:`all_gather` until :meth:`end_round`. A rank that comes too late is none
-        of them; it gets the results that the others have had.
+        All reductions and :meth:`all_gather` are over these contributors until :meth:`end_round`. A rank that comes too late
+        does not contribute; it gets the results of the others.
 
         Raises:
             ValueError: rounds of this world wait for all ranks.

@@ -153,7 +153,7 @@ class PartitionedDataModule(LightningDataModule):
 
     def prepare_data(self) -> None:
         """Call ``prepare_data`` of ``data``."""
-        self.data.trainer = self.trainer
+        self.data.trainer = self.trainer  # Lightning attaches only the outer data module
         self.data.prepare_data()
 
     def setup(self, stage: str) -> None:

@@ -33,7 +33,7 @@ class Builder:
         world: The ranks.
         flat: The flat buffers that hold the parameters.
         context: Parameters, learning rates and optimizer states of this replica.
-        corrections: Those of the plan, bound to this replica.
+        corrections: The plan's corrections, bound to this replica.
         groups: Names of parameters by optimizer.
         buffers: The module's buffers.
         offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
@@ -99,7 +99,7 @@ class Builder:
             lanes = [self.buffers.lane] if self.buffers.buffers else []
             self.runners.append(self._runner(index, sync, label, lanes))
         else:
-            selected(sync, self.context.parameters)
+            selected(sync, self.context.parameters)  # refuses an empty selection; fill_states makes the lanes
             self.runners.append(SyncRunner(sync, label, []))
 
     def _runner(self, index: int, sync: Sync, label: str, lanes: list[Lane]) -> SyncRunner:
@@ -155,7 +155,7 @@ class Builder:
         )
         runner = self._runner(index, sync, label, [p.lane for p in packed] or lanes)
         runner.packed = packed
-        runner.stale = sync.when.begins > 0 and runner.refers
+        runner.stale = sync.when.begins > 0 and runner.refers  # anchors are old by the first round
         return runner
 
     def _tracker(self, index: int, sync: Sync, label: str) -> SyncRunner:
@@ -198,6 +198,7 @@ class Builder:
         if not self.buffers.buffers or host is None or any(s.what.slot == "buffers" for s in self.plan):
             return None, None
         regular = host.topology.row_stochastic(self.world.size)
+        # Buffers are mixed without push-sum's weight, so each row must sum to one.
         topology = host.topology if regular else RowNormalised(host.topology)
         sync = Sync(when=host.when.candidates, what="buffers", topology=topology)
         return host, self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", [self.buffers.lane])

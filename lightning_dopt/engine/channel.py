@@ -37,7 +37,7 @@ class Channel:
         label: Name in the ledger and in errors.
         share: Part of the sync's elements that are in this lane.
         checksum: Whether messages end with a checksum, see :class:`~lightning_dopt.Plan`.
-        shared_memory: Whether it will get the state of the codec's memory from another channel, and creates none.
+        shared_memory: Whether this channel gets the state of the codec's memory from another channel, and creates none.
     """
 
     by_neighbor: bool = False
@@ -72,7 +72,7 @@ class Channel:
             sync.codec,
             encoder.parts(),
             encoder.shapes,
-            start.to("meta"),
+            start.to("meta"),  # no memory, unless two phases are chosen
             world.size,
             world.rank,
             seal,
@@ -162,7 +162,7 @@ class Channel:
 
     @property
     def slow_hops(self) -> int:
-        """How many of these cross the links between sites."""
+        """How many of the :attr:`hops` cross the links between sites."""
         return self.hops - 2 * self.fast_hops
 
     # ------------------------------------------------------------------ memory
@@ -224,7 +224,7 @@ class Channel:
         wire = RoundWire(self, step, round_ * self.exchanges, need_own)
         flight = Flight(self.sync.combine.communicate(wire, message, self.state.combine), step, self.side)
         flight.hops = self.hops
-        if need_own or not self.waits_its_turn:
+        if need_own or not self.waits_its_turn:  # the own message exists only once it is encoded
             flight.start()
         flight.own, flight.buffers = wire.own, wire.buffers
         return flight
@@ -233,7 +233,7 @@ class Channel:
         """One exchange: load the memory, encode, exchange, decode, combine; see :meth:`Wire.mix`."""
         if self.encoder.exact and self.memory is None and self.sums:
             if wire.need_own:
-                wire.own = message.clone()
+                wire.own = message.clone()  # the sum overwrites the message
             return (yield from self._plain_mean(message))
         seed = key(self.seed, wire.step) if exchange == 0 else key(key(self.seed, wire.step), exchange)
         return (yield from self._mixed(message, wire, exchange, seed))
@@ -283,7 +283,7 @@ class Channel:
 
     def _received_only(self, message: Tensor, wire: RoundWire, exchange: int, seed: int) -> Comm[Tensor]:
         """The result of a round to which this rank does not contribute; its memory is left as it is."""
-        nothing = message.zero_()
+        nothing = message.zero_()  # it still takes part in every collective
         errors = self._measure([nothing], wire, exchange, seed)
         if self.sums:
             packing, size = self.encoder.packing, len(self.world.present)
@@ -348,7 +348,7 @@ class Channel:
         if world.size == 1:
             return message
         if world.weights is not None and world.rank not in world.weights:
-            message.zero_()
+            message.zero_()  # a late rank adds nothing, but gets the sum
         total = yield from self.transfers.sum(message)
         return total.mul_(1.0 / len(world.present))
 
@@ -428,7 +428,7 @@ class Channel:
         weights = world.weights or topology.row(world.size, world.rank, round_)
         if self.linked:
             weights = absorbed(weights, got, world.rank)
-        if self.encoder.exact and self.memory is None and self.sync.combine.linear:
+        if self.encoder.exact and self.memory is None and self.sync.combine.linear:  # nothing to decode
             if is_plain(self.sync.combine) and self.sync.combine.in_place and message.numel() > PART:
                 return weighted_in_place(got, weights, message)
             return weighted(got, weights, self.buffers.take(wire.buffers))
@@ -468,7 +468,7 @@ class Channel:
 
     def undo(self) -> None:
         """Return to what :meth:`keep` copied; without a copy do nothing."""
-        self.join()
+        self.join()  # the side stream may still be writing the memory
         self.state.undo()
 
     def tensors(self) -> Tensors:

@@ -53,7 +53,7 @@ class ChannelState:
         """Store the tensors that :meth:`fetch` has returned."""
         for name, tensor in fetched.items():
             if name in self.works_in:
-                self.memory[name].copy_(tensor)
+                self.memory[name].copy_(tensor)  # keeps the device and the type of the storage
             else:
                 self.memory[name] = tensor
 
@@ -95,7 +95,7 @@ class ChannelState:
 
 def _copy(source: Tensors, target: Tensors) -> None:
     """Make ``target`` equal to ``source``, in the same memory where shapes agree."""
-    for name in target.keys() - source.keys():
+    for name in target.keys() - source.keys():  # tensors that the dropped message has created
         del target[name]
     for name, tensor in source.items():
         if name in target and target[name].shape == tensor.shape:

@@ -29,13 +29,13 @@ class ParameterChecks:
         """Check that the parameters are finite before they are sent.
 
         Args:
-            lanes: What is to be sent.
+            lanes: The parameters to send.
             label: Name of the sync.
             step: For the error.
             waits: Whether to wait for an accelerator, as is done anyway if other ranks continue without this one.
 
         Raises:
-            FloatingPointError: it is not, and nothing has been sent, so that other replicas stay as they are. Without waiting
+            FloatingPointError: they are not, and nothing has been sent, so that other replicas stay as they are. Without waiting
                 for an accelerator the error comes two steps later, and says that the parameters were sent.
         """
         tensors = [lane.live for lane in lanes]
@@ -58,7 +58,7 @@ class ParameterChecks:
         """Compare a digest of what all ranks hold; 16 bytes per rank cross the network.
 
         Args:
-            lanes: What to compare.
+            lanes: The parameters to compare.
             label: Name in the ledger.
             step: For the error.
 
@@ -66,7 +66,7 @@ class ParameterChecks:
             RuntimeError: ranks differ in a bit; names those that are not like most.
         """
         table = torch.zeros(self.world.size, 4, device=lanes[0].live.device)
-        table[self.world.rank] = _digest(lanes)
+        table[self.world.rank] = _digest(lanes)  # with zeros in the other rows, the sum is a gather
         table = yield self.world.all_reduce(table, label, overhead=True)
         found = {rank: tuple(row) for rank, row in enumerate(table.tolist()) if rank in self.world.present}
         rows = list(found.values())
@@ -80,7 +80,7 @@ class ParameterChecks:
 
 
 def _digest(lanes: Sequence[Lane]) -> Tensor:
-    """64 bits as four whole numbers that float32 and sums keep."""
+    """Return a 64-bit digest as four 16-bit numbers, which float32 and a sum with zeros keep exact."""
     total = torch.stack([digest(as_bytes(lane.live.detach()), k) for k, lane in enumerate(lanes)])
     words = digest(total.view(torch.uint8)).view(1).view(torch.uint8).to(torch.float32)
     return words[0::2] + 256.0 * words[1::2]

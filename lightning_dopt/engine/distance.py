@@ -46,7 +46,7 @@ def sketched_distance(
         message = yield world.all_reduce(message, label, overhead=True)
         message = message / world.size
     squared_norm = float(message[:-1].square().sum())
-    return max(0.0, float(message[-1]) - squared_norm) ** 0.5, squared_norm**0.5
+    return max(0.0, float(message[-1]) - squared_norm) ** 0.5, squared_norm**0.5  # rounding may leave less than zero
 
 
 def gathered_sketches(vectors: Sequence[Tensor], world: World, seed: int, label: str) -> Comm[Tensor]:

@@ -60,7 +60,7 @@ class Drift:
         pairs = [(lane.anchor, lane.lane.live) for lane in runner.lanes if lane.anchor is not None]
         if (yield from self._apart([anchor for anchor, _ in pairs], f"step {step}, sync '{runner.label}': anchors")):
             for anchor, live in pairs:
-                mean = yield from self._mean(anchor.to(live.device, copy=True))
+                mean = yield from self._mean(anchor.to(live.device, copy=True))  # a copy: the sum is in place
                 live.add_(mean - anchor.to(live.device))
                 anchor.copy_(mean)
 
@@ -77,11 +77,13 @@ class Drift:
     def _apart(self, vectors: Sequence[Tensor], what: str) -> Comm[bool]:
         """Whether ranks differ by more than :data:`LIMIT`; the same on all ranks. Waits for the accelerator."""
         device = self.flat.lanes[0].live.device
+        # The stride is odd: a multiple of a matrix's width, usually an even number, would sample one column.
         sample = torch.cat([v[:: (len(v) // _SAMPLE) | 1].to(device, torch.float32) for v in vectors])
+        # Largest and smallest at once.
         extremes = yield self.world.all_reduce_max(torch.stack([sample, -sample]), _LABEL)
         largest, negated_smallest = extremes.cpu().double()
         distance, norm = float((largest + negated_smallest).norm()), float(largest.norm())
-        if not distance > LIMIT * norm:
+        if not distance > LIMIT * norm:  # also for NaN, which averaging cannot mend
             return False
         if self.world.rank == 0 and not self._warned:
             warnings.warn(

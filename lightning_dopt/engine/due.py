@@ -1,4 +1,4 @@
-"""Which syncs belong to an optimizer step."""
+"""Decides which syncs belong to an optimizer step."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Due:
         self._in_rounds = [runner for runner in runners if runner.sync.when.in_rounds]
         for runner in self._in_rounds:
             if runner.sync.when.reads_rank:
-                _reduction(runner)
+                _reduction(runner)  # refuses a wrong codec before training
         self._first_bytes = {runner.label: runner.message_bytes for runner in runners}
 
     def due(self, sync: Sync, step: int) -> bool:

@@ -63,6 +63,7 @@ class Encoder:
     def encode(self, value: Tensor, seed: int, room: Tensor | None = None) -> Tensor:
         """The bytes of a flat tensor; ``room`` is scratch, see :meth:`Packing.encode`."""
         if not self.exact:
+            # Receivers know the first seed; the second makes the ranks' random rounding independent.
             return self.packing.encode(value, seed, key(seed, self.world.rank), room)
         whole = value.clone() if self._copies else value  # a memory changes it before it has been sent
         return whole.view(torch.uint8)

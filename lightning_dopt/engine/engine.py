@@ -125,6 +125,7 @@ class Engine(EngineState):
         self.lr = lr or _no_lr
         self.groups = [list(g) for g in gradient_groups] if gradient_groups is not None else [list(self.parameters)]
         chosen = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
+        # Each selection becomes a stretch of the buffers, so that a sync sends it without a copy.
         self.flat = flat if flat is not None else FlatTensors(self.parameters, [*chosen, *self.groups], pinned=pinned)
         self.flat.places.optimizers = optimizers
         self.means = plan.means(world.size)
@@ -214,7 +215,7 @@ class Engine(EngineState):
                 return self.world.run(comm)
             except BaseException:
                 for lane in [lane for runner in self.runners for lane in runner.lanes]:
-                    lane.recover()
+                    lane.recover()  # a round that was cut short may have left its message in the weights
                 raise
 
     def communicates(self, step: int | None = None) -> bool:
@@ -304,7 +305,7 @@ class Engine(EngineState):
         Only with ``leave_out``, see :class:`~lightning_dopt.comm.leave_out.LeaveOut`. Call everything else as always: it applies
         the results that this rank has missed, then sends what it already has.
         """
-        if self._lateness[0] != self.step:
+        if self._lateness[0] != self.step:  # the answer depends on the time, and must not change within a step
             self._lateness = (self.step, self._late())
         return self._lateness[1]
 
@@ -353,7 +354,7 @@ class Engine(EngineState):
         """
         if self._begun:
             return
-        self._begun = True
+        self._begun = True  # it is called for each micro-batch, and runs once
         if self.shares_start and not self.step:
             yield from self._share_start()
         self.schedule.begin_rounds(self.step)

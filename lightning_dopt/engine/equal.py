@@ -33,7 +33,7 @@ def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None)
     if dist.get_world_size(group) == 1:
         return [False] * len(tensors)
     own = digests(tensors)
-    if len(set(plain.all_gather(hash(tuple(own)), group))) == 1:
+    if len(set(plain.all_gather(hash(tuple(own)), group))) == 1:  # one number if all are equal
         return [False] * len(tensors)
     return [len(set(values)) > 1 for values in zip(*plain.all_gather(own, group), strict=True)]
 
@@ -51,7 +51,7 @@ def share(tensors: Sequence[Tensor], source: int, group: dist.ProcessGroup | Non
                 continue
             part = distinct(tensor.data)
             whole = part.contiguous()  # backends need contiguous memory
-            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)
+            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)  # as bytes, for any type
             outside.count_broadcast(whole.nbytes, source, group)
             sent += whole.nbytes
             if whole.data_ptr() != part.data_ptr():
@@ -77,6 +77,7 @@ class KnownMeans:
         if self.world.size == 1 or not tensors:
             return dict(tensors)
         own = dict(zip(tensors, digests(tensors.values()), strict=True))
+        # The maximum of ~value gives the minimum of value; unlike a minus, ~ cannot overflow.
         rows = [[value, ~value, name not in self.kept or self.kept[name][0] != value] for name, value in own.items()]
         largest = yield self.world.all_reduce_max(torch.tensor(rows, dtype=torch.int64, device=device), "consensus")
         known = {}

@@ -21,12 +21,12 @@ class Flight:
     """A message between its send and its apply.
 
     Attributes:
-        own: What receivers decode of this rank's message (``None`` if it is not needed).
+        own: This rank's message as receivers decode it (``None`` if it is not needed).
         sent: The live tensor when the message was sent (``None`` if it is not needed).
         step: The optimizer step of the send.
         buffers: Memory of the channel that the message uses, see :class:`Buffers`.
         hops: How many waits there are until the result is complete.
-        done: How many of these are over.
+        done: How many of the ``hops`` are over.
         side: The stream that packs and unpacks the message; ``None``: the current one.
     """
 
@@ -67,7 +67,7 @@ class Flight:
         while self._result is None:
             yield from self.advance()
         if self.side is not None:
-            self.side.join()
+            self.side.join()  # the caller reads the result on the current stream
         return self._result
 
     def advance(self) -> Comm[None]:

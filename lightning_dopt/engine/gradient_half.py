@@ -69,18 +69,18 @@ class _Agreed:
     present: list[bool] | None = None
     """Which parameters had a gradient on this rank."""
     used: list[bool] | None = None
-    """Which had one on some rank, see :meth:`GradientHalf.used`."""
+    """Which parameters had a gradient on some rank, see :meth:`GradientHalf.used`."""
 
 
 class GradientHalf:
-    """Does what belongs between backward and the optimizer's update.
+    """Corrects, checks and exchanges gradients, between backward and the optimizer's update.
 
     Args:
         plan: What to do.
         parameters: Trainable parameters by name.
         groups: Their names by optimizer.
         world: The ranks.
-        corrections: Those of the plan, bound to this replica.
+        corrections: The plan's corrections, bound to this replica.
         device: Where flags are put that all ranks receive.
         runners: The gradient syncs of each group.
         between: The syncs that run between the two passes of a step.
@@ -184,7 +184,7 @@ class GradientHalf:
         if scale is not None:
             if not (yield from self._finite(group)):
                 return
-            self._scale(names, 1.0 / scale)
+            self._scale(names, 1.0 / scale)  # memories must not hold a scale, which changes between steps
         if not (yield from self._exchange(group, scaled=scale is not None)):
             return
         used = self._agreed[group].used
@@ -193,7 +193,7 @@ class GradientHalf:
             yield from gradient.apply(None if used is None else used[:count])
             used = None if used is None else used[count:]
         if scale is not None:
-            self._scale(names, scale)
+            self._scale(names, scale)  # the scaler divides by it again
 
     def _exchange(self, group: int, scaled: bool) -> Comm[bool]:
         """Choose the coroutine of this step's :class:`Mode`. Each waits for all buckets, and returns whether to apply them."""
@@ -289,7 +289,7 @@ class GradientHalf:
 
         Args:
             group: Which of the gradient groups.
-            bad: Whether they are not finite; ``None`` if gradients are not checked.
+            bad: Whether this rank's gradients are not finite; ``None`` if gradients are not checked.
 
         Returns:
             A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if there is nothing to send.
@@ -321,7 +321,7 @@ class GradientHalf:
             self._agreed[group].watched_mode = Mode.QUIET if quiet else Mode.STREAMED
         else:
             news = self._earlier_flags()
-            self._earlier_flags = _later.copying(flags)
+            self._earlier_flags = _later.copying(flags)  # read a step later, so that the host need not wait
         self.asked = self.asked or any(flag >= _ASKS for flag in news)
         return flags & _NONFINITE
 
@@ -370,7 +370,7 @@ class GradientHalf:
         for name in self.groups[group]:
             self.parameters[name].grad = None
         self.skipped += 1
-        if self.world.rank == int(ranks.split(",")[0]):
+        if self.world.rank == int(ranks.split(",")[0]):  # one warning, from a rank that has the cause
             warnings.warn(
                 f"{where}: the gradients of rank(s) {ranks} are not finite; the step is skipped", stacklevel=2
             )
@@ -414,7 +414,7 @@ def _wait(flags: Pending | Tensor | None) -> Comm[Tensor | None]:
 
 
 def _silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
-    if not bad.is_cpu or bad:
+    if not bad.is_cpu or bad:  # reading the flag would wait for an accelerator
         nonfinite.silence(gradients, bad)
 
 

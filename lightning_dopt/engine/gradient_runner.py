@@ -149,7 +149,7 @@ class GradientRunner:
         k = self.order[self._sent]
         self._sent += 1
         live = self.copies[k].lane.live
-        with torch.no_grad(), full_precision(live.device):
+        with torch.no_grad(), full_precision(live.device):  # called from a hook, outside Engine.run
             self._gather(k)
             if self.guarded and self.watching:
                 bad = silence_bucket(live)
@@ -184,7 +184,7 @@ class GradientRunner:
         """Apply all buckets and hand the gradients back.
 
         Args:
-            used: Which parameters have one on some rank, in the order of :attr:`present`; ``None``: all.
+            used: Which parameters have a gradient on some rank, in the order of :attr:`present`; ``None``: all.
         """
         step = self.step
         self.runner.rounds += 1

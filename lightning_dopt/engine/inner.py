@@ -111,7 +111,7 @@ class InnerOptimizers:
             if chosen:
                 self._hidden.append((group, chosen, [p.grad for p in chosen]))
             for p in chosen:
-                p.grad = None
+                p.grad = None  # optimizers skip a parameter without a gradient
 
     @torch.no_grad()
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""What a rank keeps for the next round if a round has ended without it, and checks of plans that allow it."""
+"""Keeps the gradients of a rank that has missed a round for the next one, and checks that a plan allows this."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class LateGradients:
         for name in names:
             grad = self.parameters[name].grad
             if grad is not None:
-                self.kept[name] = grad.clone()
+                self.kept[name] = grad.clone()  # it may be a view of a bucket, which the round overwrites
                 self.parameters[name].grad = None
 
 
@@ -54,7 +54,7 @@ def check_late(plan: Plan, leave_out: int) -> None:
     """Check that rounds of a plan can leave out so many ranks, and that their contributions can be used later.
 
     Raises:
-        ValueError: they cannot; one line with the reason and an alternative.
+        ValueError: the plan does not allow it; one line with the reason and an alternative.
     """
     if not leave_out:
         return

@@ -13,7 +13,7 @@ def check_links(plan: Plan, n: int, links: Links) -> None:
     """Check that every mean and sum that the plan relies on stays right without a link between two of ``n`` ranks.
 
     Raises:
-        ValueError: it does not, in one line with the reason and what to use instead.
+        ValueError: the plan needs every link; one line with the reason and what to use instead.
     """
     if n == 1:
         return

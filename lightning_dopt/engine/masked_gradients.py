@@ -32,7 +32,7 @@ class MaskedGradients:
     Where ranks exchange gradients, masks outside of hooks act on the result, and so they hold.
 
     Args:
-        plan: What the engine does.
+        plan: The engine's plan.
         parameters: Trainable parameters by name.
         size: World size.
     """
@@ -93,6 +93,7 @@ class MaskedGradients:
                 continue
             for hooks, accumulated in _hooks(parameter):
                 for key, hook in list(hooks.items()):
+                    # Only the user's hooks can be masks.
                     if not str(getattr(hook, "__module__", "")).startswith("lightning_dopt.engine."):
                         hooks[key] = _Watched(hook, accumulated, partial(self._compare, name))
                         self._undo.append(partial(_unwrap, hooks, key))
@@ -114,7 +115,7 @@ class MaskedGradients:
 
     def _problem(self, name: str) -> str | None:
         sync = self._syncs[name]
-        if id(sync) not in self._spreaders:
+        if id(sync) not in self._spreaders:  # asked late and once, since it runs the codec on probes
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
         if component is None:

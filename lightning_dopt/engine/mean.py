@@ -37,7 +37,7 @@ class MeanReplica:
         if share != 1.0 / size:  # the plain mean is scaled once, after the sum
             value.mul_(share * size)
         total: Tensor = yield self.world.all_reduce(value, label, overhead=True)
-        present = self.world.present
+        present = self.world.present  # known only after the sum, in which a rank may be lost
         return total.mul_(1.0 / size if len(present) == size else 1.0 / (size * sum(self.weights[j] for j in present)))
 
     def consensus(
@@ -68,7 +68,7 @@ class MeanReplica:
                 else:
                     mean = yield from self.mean(part.live.to(part.message_dtype, copy=True), label)
                 begin += part.numel
-                for ours, common in () if equal else in_tiles(part.live, mean):
+                for ours, common in () if equal else in_tiles(part.live, mean):  # tiles keep the float64 copy small
                     total += (ours - common).double().square_().sum()
                 if take is None:
                     means.append(mean)

@@ -26,6 +26,7 @@ def any_nonfinite(gradients: Sequence[Tensor | None]) -> Tensor:
     for g in gradients:
         if g is not None:
             values = real(g if g.layout == torch.strided else g.coalesce().values())
+            # A sum in float16 would overflow for finite gradients.
             sums.append(values.sum(dtype=torch.promote_types(values.dtype, torch.float32)))
     if all(s.is_cpu and abs(s.item()) <= _LARGEST for s in sums):
         return FINITE
@@ -36,6 +37,7 @@ def silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
     """Make gradients zero if ``bad`` is set."""
     for g in gradients:
         if g is not None:
+            # Not a product with zero, which would keep NaN.
             (g if g.layout == torch.strided else g._values()).masked_fill_(bad.to(g.device) > 0, 0.0)
 
 

@@ -83,7 +83,7 @@ class OuterStep:
         for start in range(0, self.share, PART):
             length = min(PART, self.share - start)
             parts = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
-            mine = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)
+            mine = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)  # padded: the last share may be shorter
             mine[: len(parts[site.rank])].copy_(parts[site.rank])
             rows = yield site.all_gather(mine, f"{self.label}/site")
             for part, row in zip(parts, rows if not mine.is_meta else (), strict=False):
@@ -91,7 +91,7 @@ class OuterStep:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue with the state of the optimizer."""
-        self.optimizer.load_state_dict(state)
+        self.optimizer.load_state_dict(state)  # widens the momentum to the type of the anchor
         for anchor in self.anchors:
             self._convert(anchor, self.dtype)
 

@@ -14,8 +14,8 @@ class Packed:
     """Some elements of a lane, packed into a lane of their own.
 
     Args:
-        source: Where they live.
-        positions: Which they are, int64; what this tensor holds may change.
+        source: The lane that holds the elements.
+        positions: Their indices in that lane, int64; the values of this tensor may change.
     """
 
     def __init__(self, source: Lane, positions: Tensor) -> None:

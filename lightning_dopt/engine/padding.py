@@ -53,7 +53,7 @@ class PaddingRows:
 
     def _note(self, name: str, row: int, gradient: Tensor) -> None:
         if not gradient.is_sparse:
-            self._trained[name] = gradient[row].any()
+            self._trained[name] = gradient[row].any()  # read later: backward must not wait for the device
 
     def _held(self, slot: str) -> dict[str, int]:
         """The rows for a kind of sync. It waits for the device once."""

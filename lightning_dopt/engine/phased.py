@@ -54,7 +54,7 @@ class PhasedChannel(Channel):
     """
 
     def __init__(self, sync: Sync, *others: Any, shared_memory: bool = False) -> None:
-        super().__init__(sync, *others, shared_memory=True)
+        super().__init__(sync, *others, shared_memory=True)  # the first phase creates the memory
         lane, world, seed, label, checksum = self.lane, self.world, self.seed, self.label, self.checksum
         self.compressor, _ = as_compressor(sync.codec)
         phases = [_in_phase(sync, k, codec) for k, codec in enumerate(self.compressor.codecs)]

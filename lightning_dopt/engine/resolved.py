@@ -1,4 +1,4 @@
-"""What an engine has made of its plan: the transport of each message, and the class of each outer optimizer.
+"""The choices that an engine has made for its plan: the transport of each message, and the class of each outer optimizer.
 
 They are part of a plan's identity. Two phases compress twice, so the transport changes the result, and ``"auto"`` depends on the
 link and on the version. A resumed run keeps the stored one.
@@ -45,7 +45,7 @@ def restore(plan: Plan, runners: Sequence[SyncRunner], state: Mapping[str, Any],
 
     Args:
         plan: The plan of the runners; the state belongs to it.
-        runners: Those of the engine.
+        runners: The engine's runners.
         state: State of the engine, in the present format.
         says: Whether to tell the user if a new run would choose another transport.
 
@@ -80,7 +80,7 @@ def restore(plan: Plan, runners: Sequence[SyncRunner], state: Mapping[str, Any],
     if changes and says:
         channel, transport = changes[-1]
         say_continues(f"the transport {transport!r} in sync '{channel.label}'", repr(channel.transport))
-    for channel, transport in changes:
+    for channel, transport in changes:  # last, so that a refusal leaves all channels as they were
         channel._set_transport(transport, "as in the checkpoint")
 
 

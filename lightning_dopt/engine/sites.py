@@ -61,7 +61,7 @@ class SiteChannel(Channel):
         self, sync: Sync, lane: Lane, world: World, seed: int, label: str, inside: World, between: Channel
     ) -> None:
         exact = over_all(sync)
-        exact.codec = Identity()
+        exact.codec = Identity()  # links inside a site are fast; only `between` compresses
         self.inside, self.between = inside, between
         super().__init__(exact, lane, world, seed, label)
         self._buffers = self.transfers.buffers
@@ -88,7 +88,7 @@ class SiteChannel(Channel):
         flight = self.between.launch(share, wire.step, wire.round)
         mean = yield from flight.finish()
         shares = yield self.inside.all_gather(mean, label)
-        self.between.buffers.give_back(flight)
+        self.between.buffers.give_back(flight)  # only now: the gather has read `mean` from them
         return message.copy_(shares.view(-1)[: len(message)])
 
     @property

@@ -35,10 +35,12 @@ def share_start(
     if world.size == 1 or not tensors:
         return False
     found = digests(anchors.get(name, parameters[name]) for name in names)
+    # One all-reduce of the maximum gives the largest and the smallest digest.
     own = torch.tensor([[digest, ~digest] for digest in found], device=tensors[0].device)
     largest = yield world.all_reduce_max(own, LABEL)
     differing = [tensor for tensor, (high, low) in zip(tensors, largest.tolist(), strict=True) if high != ~low]
     for tensor in differing:
+        # A world has no broadcast, so the other ranks add zeros.
         term = torch.zeros(tensor.shape, dtype=torch.promote_types(tensor.dtype, torch.float32), device=tensor.device)
         tensor.copy_((yield world.all_reduce(term if world.rank else term.copy_(tensor), LABEL, overhead=True)))
     return bool(differing)

@@ -24,16 +24,16 @@ class EngineState:
     """Saves and loads an engine.
 
     Attributes:
-        plan: What the engine does.
+        plan: The plan that the engine runs.
         world: The ranks.
         step: How many optimizer steps are complete.
         gradients: The gradient syncs of each optimizer.
         runners: The syncs before and after the optimizer's update.
         between: The syncs that run between the two passes of a step.
         buffer_runner: Averages buffers if the plan has no sync of its own for them.
-        corrections: Those of the plan, bound to this replica.
+        corrections: The plan's corrections, bound to this replica.
         schedule: Knows which syncs belong to a step.
-        half: What happens between backward and the optimizer's update.
+        half: The part of a step between backward and the optimizer's update.
         zero_rates: Holds parameters with a learning rate of zero.
         masked: Names of parameters with masked gradients.
         fitter: Fits rounds and bits to the link; ``None`` if the syncs run as the plan has them.
@@ -73,7 +73,7 @@ class EngineState:
         """Everything that the plan keeps on this replica between steps: tensors and plain values (call :meth:`land` first).
 
         Raises:
-            Exception: what was found wrong on an accelerator since the last step, so that nothing of it is saved.
+            Exception: the error of a check that an accelerator has completed since the last step; nothing is saved then.
         """
         _later.flush()
         return {
@@ -131,7 +131,7 @@ class EngineState:
             ValueError: the state belongs to another plan, or a newer version has written it.
         """
         state = formats.migrated("engine", state)
-        if (place := self._follow(state)) is not None:
+        if (place := self._follow(state)) is not None:  # first, since it may build the runners again
             raise ValueError(
                 f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
             )

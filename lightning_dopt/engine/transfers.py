@@ -38,7 +38,7 @@ class Transfers:
 
     def gather(self, payload: Tensor, packing: Packing | None) -> Comm[dict[int, Tensor]]:
         """The messages of all ranks."""
-        step = self.world.step
+        step = self.world.step  # that of the send; a delayed message is checked in a later step
         rows = yield self.world.gather_messages(
             self.inspection.add_checksum(payload, step), self.label, self.buffers.boxes
         )

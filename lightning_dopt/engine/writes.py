@@ -117,7 +117,7 @@ class Writes:
                 parts = [p.to_local() if hasattr(p, "to_local") else p for p in parts]
         addresses = list(map(Tensor.data_ptr, parts))
         if self._lines is None or addresses != self._addresses:
-            self._lines, self._addresses = Lines(parts), addresses
+            self._lines, self._addresses = Lines(parts), addresses  # the old lines are views of the old memory
         return self._lines.take()
 
 

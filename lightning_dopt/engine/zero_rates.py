@@ -62,7 +62,7 @@ class ZeroRates:
             views = zip(lane.lane.fields, lane.lane.views(lane.anchor), lane.lane.views(lane.lane.live), strict=True)
             for field, anchor, live in views:
                 if field.name in names:
-                    anchor.copy_(live)
+                    anchor.copy_(live)  # or the next round would send the difference as a change
 
 
 def _leaves_equal(runners: Sequence[SyncRunner]) -> bool:

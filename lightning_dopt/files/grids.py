@@ -57,7 +57,7 @@ def _array(file: File) -> Any:
     if not content.startswith(b"\x93NUMPY"):
         raise FileError(f"{file}: must contain rows of numbers; this is no file of numpy.save")
     try:
-        return np.load(io.BytesIO(content), allow_pickle=False).tolist()
+        return np.load(io.BytesIO(content), allow_pickle=False).tolist()  # a pickle could run code
     except (ValueError, EOFError, MemoryError) as error:
         raise FileError(f"{file}: must contain rows of numbers; {first_line(error)}") from error
 

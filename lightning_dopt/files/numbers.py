@@ -37,7 +37,7 @@ class NumberStyle:
         """Return the number in a cell, also one like ``25%`` or ``1/3``; ``None`` for other text.
 
         Raises:
-            ValueError: it may be either of two numbers.
+            ValueError: the cell may be either of two numbers.
         """
         if self.decimal != "," or "." not in cell:
             try:

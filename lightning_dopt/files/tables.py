@@ -43,7 +43,7 @@ def read_table(
     Raises:
         FileError: as :func:`lines`, or a quote is not closed; also while the rows are read.
     """
-    csv.field_size_limit(2**31 - 1)
+    csv.field_size_limit(2**31 - 1)  # cells may hold whole documents; a C long has 32 bits on Windows
     rest = lines(file, encoding)
     head: list[str] = []
     tried: list[tuple[int, str, list[str]]] = []
@@ -52,7 +52,7 @@ def read_table(
         if not line.strip():
             continue
         options = [(len(head), delimiter, split(line, delimiter)) for delimiter in _DELIMITERS]
-        options.sort(key=lambda option: -len(option[2]))
+        options.sort(key=lambda option: -len(option[2]))  # the delimiter that gives most columns first
         if fitting := [option for option in options if is_header(option[2])]:
             tried = fitting
             break

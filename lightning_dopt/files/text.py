@@ -81,7 +81,7 @@ def lines(file: File, encoding: str | None = None, *, longest: int = -1) -> Iter
     r"""Yield the lines of a file, each with ``\n`` for its ending; the last one may have none.
 
     Args:
-        file: It may be compressed, or a pipe.
+        file: The file; it may be compressed, or a pipe.
         encoding: For files without a byte order mark; ``None`` means UTF-8, or UTF-16 if the first bytes look so.
         longest: A line with more characters comes in pieces of this size; -1 means no limit.
 
@@ -144,6 +144,7 @@ def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
             if re.match(magic, start, re.DOTALL):
                 raise FileError(f"{file}: {cause}")
         try:
+            # Bad bytes become marks, so that _checked() can name their line.
             with io.TextIOWrapper(stream, _encoding(start, encoding), errors="surrogateescape") as text:
                 yield text
         except UnicodeError as error:
@@ -156,6 +157,6 @@ def _encoding(start: bytes, given: str | None) -> str:
     if marked is not None:
         return marked
     start = start[:64].rstrip(b"\0")
-    if start[1::2].count(0) > len(start) / 4:
+    if start[1::2].count(0) > len(start) / 4:  # in UTF-16, every second byte of ASCII is zero
         return "utf-16-le"
     return "utf-16-be" if start[::2].count(0) > len(start) / 4 else "utf-8"

@@ -43,7 +43,7 @@ def yaml_text(file: File) -> str:
     Raises:
         FileError: as :func:`lines` and :func:`check_yaml`, or the text is no YAML.
     """
-    text = read_text(file, size=limits.CONFIG_BYTES + 1)
+    text = read_text(file, size=limits.CONFIG_BYTES + 1)  # enough to tell that it is too large
     _check_size(text, str(file))
     if "\u00a0" in text:  # web pages indent with spaces that do not break
         text = _INDENT.sub(lambda indent: indent[0].replace("\u00a0", " "), text)
@@ -64,8 +64,8 @@ def check_yaml(text: str, name: str) -> None:
         name: Its file or option, for messages.
 
     Raises:
-        FileError: it is too large or too deep, or has a key twice with different values.
-        yaml.YAMLError: it is no YAML.
+        FileError: the text is too large or too deep, or has a key twice with different values.
+        yaml.YAMLError: the text is no YAML.
     """
     _check_size(text, name)
     try:
@@ -93,7 +93,7 @@ def _check_extent(text: str, name: str) -> None:
     for event in yaml.parse(text, _SafeLoader):
         levels, cause = 0, ""
         if isinstance(event, yaml.ScalarEvent):
-            size = 1 + len(event.value) // 100
+            size = 1 + len(event.value) // 100  # aliases of a long text take memory too
             values += size
             if event.anchor:
                 anchors[event.anchor] = size, 0
