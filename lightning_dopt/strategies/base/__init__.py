@@ -1,4 +1,4 @@
-"""What all strategies share. A strategy says how one replica is laid out over ranks; the rest comes from here."""
+"""The base of all strategies. A strategy says how one replica is laid out over ranks; the rest comes from here."""
 
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.strategy import BaseStrategy

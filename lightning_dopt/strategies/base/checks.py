@@ -36,17 +36,18 @@ def refuse_unequal_ranks(options: str, module: Any, facts: dict[str, Any] | None
         facts: Compared instead of ``shared_facts()``, for a module without a Trainer.
 
     Raises:
-        ValueError: they differ, as when one node has an old configuration file.
+        ValueError: the ranks differ, as when one node has an old configuration file.
     """
     parameters = [
         f"{name}[{'lazy' if is_lazy(p) else 'x'.join(map(str, p.shape))}]:{p.dtype}{'' if p.requires_grad else ':frozen'}"
         for name, p in module.named_parameters()
     ]
+    # Addresses of objects differ between processes.
     texts = {"options": re.sub(r" at 0x\w+", "", options), "parameters": ", ".join(parameters)}
     if facts is None:
         facts = shared_facts(module.trainer) if module.trainer.state.fn == TrainerFn.FITTING else {}
     digest = hashlib.sha256(json.dumps([texts, facts], sort_keys=True).encode()).hexdigest()
-    if len(set(plain.all_gather(digest))) == 1:
+    if len(set(plain.all_gather(digest))) == 1:  # the long texts travel only to name a difference
         return
     all_facts = plain.all_gather(facts)
     for rank, others in enumerate(all_facts):
@@ -99,7 +100,7 @@ def check_training(plan: Plan, inner: list[Optimizer], trainer: Any) -> None:
     """Refuse, or warn of, callbacks and optimizers that do not suit a plan.
 
     Raises:
-        ValueError: there is one, with what to change.
+        ValueError: a callback or an optimizer does not suit the plan; says what to change.
     """
     clip = trainer.gradient_clip_val
     custom = "configure_gradient_clipping" * is_overridden("configure_gradient_clipping", trainer.lightning_module)
@@ -151,7 +152,7 @@ def warn_of_silence(engine: Engine, steps: float, size: int) -> bool:
 
 
 def overridden(trainer: Any, *hooks: str) -> list[str]:
-    """Return the names of these hooks as far as the module or a callback has them, except callbacks of the strategies."""
+    """Return those of ``hooks`` that the module or a callback overrides, as ``Class.hook``; the strategies' callbacks aside."""
     module = trainer.lightning_module
     callbacks = [
         each for each in trainer.callbacks if not type(each).__module__.startswith("lightning_dopt.strategies.")
@@ -190,8 +191,8 @@ def refuse_schedulers(plan: Plan, schedulers: list[Any]) -> None:
     """Refuse schedulers with which rounds that depend on the learning rate go wrong.
 
     Raises:
-        ValueError: one follows a metric, which may differ between ranks; or the rate rises at first, but ``QSR`` has no ``warmup``,
-            so its first round would be the longest.
+        ValueError: a scheduler follows a metric, which may differ between ranks; or the rate rises at first, but ``QSR`` has no
+            ``warmup``, so its first round would be the longest.
     """
     reading = [sync.when for sync in plan if sync.when.reads_lr]
     for config in schedulers:
@@ -225,7 +226,7 @@ def refuse_unmeasured_errors(plan: Plan, callbacks: list[Any]) -> None:
     """Refuse plans that weigh clients by their errors if no callback measures these.
 
     Raises:
-        ValueError: no callback says that it does (``measures_client_errors``).
+        ValueError: no callback has ``measures_client_errors``.
     """
     combine = next(
         (s.combine for s in plan if isinstance(s.combine, Contribution) and s.combine.errors != "none"), None
@@ -282,7 +283,7 @@ def refuse_optimizers(plan: Plan, inner: list[Optimizer]) -> None:
     """Refuse inner optimizers that a correction of the plan cannot work with.
 
     Raises:
-        ValueError: there is one, with what to change.
+        ValueError: an optimizer does not suit a correction; says what to change.
     """
     for optimizer in inner:
         momentum = any(group.get("momentum", 0) for group in optimizer.param_groups)

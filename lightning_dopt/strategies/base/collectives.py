@@ -34,7 +34,7 @@ class Collectives(BaseStrategy, DDPStrategy):
 
     Args:
         start_method: How Lightning starts the processes.
-        **options: Those of :class:`BaseStrategy`.
+        **options: The options of :class:`BaseStrategy`.
 
     Raises:
         ValueError: an argument that cannot work.

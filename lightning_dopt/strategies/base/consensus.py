@@ -87,7 +87,7 @@ class ConsensusModel:
             self.distance = float(distance) if engine.step else None
         with torch.no_grad():
             swap = WeightSwap(engine, means, self._other_means())
-        # They hold the means again whenever the swap is undone.
+        # No copy is needed: these tensors hold the means again whenever the swap is undone.
         kept: dict[Hashable, Tensor] = dict(enumerate(swap.away))
         self.known.keep(kept | {"buffers": means[-1]})
         self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
@@ -130,6 +130,7 @@ class ConsensusModel:
         """Swap the consensus :meth:`model` into the module until :meth:`hide`. Collective."""
         self._swap = self.model(read_only)
         self._swap.toggle()
+        # To notice if callbacks write to the consensus model.
         self._shown, self._addresses = self._weights(), self._locate()
 
     def renew(self) -> None:
@@ -189,6 +190,7 @@ class ConsensusModel:
             for field in part.fields:
                 tensor = engine.flat.tensors[field.name]
                 own[tensor], value = tensor.data, field.of(mean).to(part.live.dtype)
+                # Memory of its own: a view would keep the whole part alive, and be saved with it.
                 tensor.data = shaped(value.clone() if len(part.fields) > 1 else value, tensor)
 
         others = self._other_means()
@@ -209,7 +211,7 @@ class ConsensusModel:
     def unite(self) -> None:
         """Average the final model again if hooks have replaced it on every rank, as ``WeightAveraging`` does. Collective.
 
-        What only some ranks do to it stays theirs, as with DDP.
+        Changes on only some ranks are not averaged, as with DDP.
         """
         if self._final is None:
             return

@@ -27,7 +27,7 @@ def copied(
 ) -> Iterator[tuple[nn.Module, Callable[[Any], Tensor]]]:
     """Yield a copy of the module, in at least float32 and without dropout, and its loss of a batch.
 
-    What ``training_step`` logs and changes is lost, and so are its random numbers.
+    Logs and changes of ``training_step`` are lost, and the random generators do not advance.
 
     Raises:
         ValueError: the module cannot be copied.
@@ -35,7 +35,7 @@ def copied(
     compiled = _private.is_compiled(module)
     shared = [trainer, *([module._compiler_ctx] if compiled else [])]
     try:
-        copy: Any = deepcopy(module, {id(each): each for each in shared})
+        copy: Any = deepcopy(module, {id(each): each for each in shared})  # the memo keeps these from being copied
     except Exception as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ValueError(f"{owner}: cannot copy {type(module).__name__} ({reason})") from error
@@ -54,7 +54,7 @@ def copied(
         return out["loss"] if isinstance(out, dict) else out
 
     loggers = trainer.loggers
-    trainer.loggers = [DummyLogger() for _ in loggers]
+    trainer.loggers = [DummyLogger() for _ in loggers]  # the step may also use self.logger directly
     copy.trainer = trainer
     try:
         with same_random_numbers(), torch.enable_grad(), _second_derivatives():

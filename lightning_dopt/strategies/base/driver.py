@@ -68,7 +68,7 @@ class PlanDriver:
         inner = [_private.unwrap_optimizer(o) for o in self.trainer.optimizers]
         self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
         self.engine: Engine = self._make(self.index)
-        self.engine.shares_start = False  # the strategy does
+        self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
         if isinstance(self.trainer, Trainer):
             self._watch_masks()
         self.padding = PaddingRows(self.module, self.engine)
@@ -89,7 +89,7 @@ class PlanDriver:
         """Refuse optimizers, schedulers and options that do not suit the plan. Call it before optimizers are restored.
 
         Raises:
-            ValueError: there is one, with what to change.
+            ValueError: one of them does not suit the plan; says what to change.
         """
         plan = self.engine.plan  # a resumed run keeps the plan that it began with
         checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
@@ -100,7 +100,7 @@ class PlanDriver:
         """Refuse parameters that have become trainable since the engine was made, for strategies that cannot follow that.
 
         Raises:
-            ValueError: an optimizer has one; the replicas would train it apart.
+            ValueError: an optimizer has such a parameter; the replicas would train it apart.
         """
         known = {id(p) for p in self.index.trainable.values()}
         groups = (group for optimizer in self.index.optimizers for group in optimizer.param_groups)
@@ -173,6 +173,7 @@ class PlanDriver:
 
     def watch_gradients(self) -> None:
         """Let gradient syncs start during the next backward pass, if an optimizer steps after it."""
+        # With a scale, ranks must first agree that all gradients are finite.
         if self._stepping is not None and self._loss_scale() is None:
             self.engine.watch_gradients(self._group(self._stepping))
 
@@ -265,6 +266,7 @@ def make_engine(
         plan,
         index.trainable,
         world,
+        # A function, since modules may replace their buffers.
         buffers=lambda: {n: b for n, b in module.named_buffers() if n in saved},
         lr=index.lr,
         optimizer_state=index.state,

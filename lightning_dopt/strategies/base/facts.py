@@ -1,4 +1,4 @@
-"""What the user's code says that all ranks and sites of a run must have in common, such as the names of the classes."""
+"""Facts from the user's code that all ranks and sites of a run must have in common, such as the names of the classes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def shared_facts(trainer: Trainer) -> dict[str, Any]:
     """Return the results of ``shared_facts()`` of the module and the data module, as they are after a trip through JSON.
 
     Raises:
-        ValueError: one is no mapping of names to JSON values, or the two contradict each other.
+        ValueError: a result is no mapping of names to JSON values, or the two contradict each other.
     """
     facts: dict[str, Any] = {}
     owners: list[Any] = [trainer.lightning_module, getattr(trainer, "datamodule", None)]

@@ -28,6 +28,7 @@ def checksum(value: Any) -> int:
         return key(len(value), *map(checksum, value))
     if is_dataclass(value):
         return checksum(vars(value))
+    # hash() of a text differs between processes, and the repr of other objects may hold an address.
     return zlib.crc32(repr(value).encode()) if isinstance(value, (int, float, str)) else 0
 
 
@@ -43,17 +44,18 @@ def agree_on_inputs(
     """Compare the batches of consecutive ranks, and give them the random state of the first if theirs differ. Collective.
 
     Args:
-        batch: This rank's.
+        batch: This rank's batch.
         group: The ranks.
-        device: This rank's.
-        label: In the ledger.
-        owner: What the error names.
-        shared: What the ranks share, for the error.
+        device: This rank's device.
+        label: Name in the ledger.
+        owner: Name of the strategy, for the error.
+        shared: Name of what the ranks share, such as ``"sequences"``, for the error.
 
     Raises:
         ValueError: the batches differ.
     """
     own = torch.tensor([checksum(batch), random_checksum(rng_state(), device)], dtype=torch.int64)
+    # The maximum of ~own gives the minimum, in the same message.
     largest = group.all_reduce_max(torch.cat([own, ~own]).to(device), label).wait().cpu()
     other_batch, other_random = (largest[:2] != ~largest[2:]).tolist()
     first = dist.get_rank() - group.rank

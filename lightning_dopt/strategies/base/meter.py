@@ -41,6 +41,7 @@ class Meter:
             return
         now, stalled = time.perf_counter(), self.world.ledger.stall_s
         if self._last is not None:
+            # Waits for the real network do not count; the clock adds those of the virtual link.
             self.world.clock.compute(max(0.0, now - self._last[0] - (stalled - self._last[1])))
         self._last = (now, stalled)
 
@@ -89,7 +90,7 @@ def check_step_seconds(owner: str, seconds: float | None, link: Link | None) -> 
     """Return the option ``link_step_seconds`` if it can be used.
 
     Raises:
-        ValueError: it is negative, or given without a link.
+        ValueError: the option is negative, or given without a link.
     """
     if seconds is None:
         return None

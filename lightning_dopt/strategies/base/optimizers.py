@@ -185,7 +185,7 @@ class CopiesOfWeights:
             parameters = [p for group in optimizer.param_groups for p in group["params"]]
             found = self._found(optimizer)
             places = [(k, key) for k, p in enumerate(parameters) for key in found if key in optimizer.state.get(p, ())]
-            digest = zlib.crc32(repr(places).encode())
+            digest = zlib.crc32(repr(places).encode())  # with other copies, ranks would start different all-reduces
             high, low = yield engine.world.all_reduce_max(torch.tensor([digest, -digest], device=device), "consensus")
             if high != -low:
                 rank_zero_warn(

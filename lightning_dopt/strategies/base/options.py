@@ -31,7 +31,7 @@ def refuse_unknown(cls: type, options: Mapping[str, Any]) -> None:
     """Compare options with those that a class takes.
 
     Raises:
-        TypeError: one is unknown; says which one is meant, or lists all.
+        TypeError: an option is unknown; says which one is meant, or lists all.
     """
     known = options_of(cls)
     for name in options:
@@ -64,7 +64,7 @@ def check_backend(owner: str, backends: str | None) -> None:
     """Refuse a ``process_group_backend`` that this torch does not have.
 
     Raises:
-        ValueError: it is such a one; lists those that exist.
+        ValueError: torch lacks the backend; lists those that it has.
     """
     for backend in backends.split(",") if backends is not None else ():
         if not dist.is_backend_available(backend.rpartition(":")[2]):

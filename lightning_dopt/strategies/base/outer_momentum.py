@@ -31,7 +31,7 @@ def few_rounds(plan: Plan, steps: float) -> str | None:
             continue
         momentum = _momentum(sync.outer)
         active = min(steps, sync.when.ends or steps) - sync.when.begins
-        rounds = math.floor(active * sync.when.rate + 1e-9)
+        rounds = math.floor(active * sync.when.rate + 1e-9)  # 49 * (1 / 49) is just below 1
         needed = rounds_needed(momentum)
         if not 0 < rounds < needed:  # a run without any round has a warning of its own
             continue

@@ -51,7 +51,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
         process_group_backend: ``"gloo"``, ``"nccl"``, or others that torch has, also one per device (``"cpu:gloo,cuda:nccl"``);
             ``None`` picks by device.
-        **options: Those of Lightning's strategy: ``accelerator``, ``parallel_devices``, ``cluster_environment``,
+        **options: The options of Lightning's strategy: ``accelerator``, ``parallel_devices``, ``cluster_environment``,
             ``checkpoint_io`` and ``precision_plugin``, which the Trainer otherwise chooses.
 
     Raises:
@@ -80,7 +80,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Arrive in a process that a launcher has spawned."""
         super().__setstate__(state)
-        _private.let_choose_checkpoints(HasStore)
+        _private.let_choose_checkpoints(HasStore)  # a new process lacks the patch that __init__ has made
 
     @property
     @abstractmethod
@@ -168,7 +168,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         """Send an object of rank ``src`` to all ranks.
 
         Raises:
-            TypeError: it is not plain data, see :mod:`lightning_dopt.comm.plain`.
+            TypeError: the object is not plain data, see :mod:`lightning_dopt.comm.plain`.
         """
         with self._name_failed_rank("broadcast"):
             return plain.broadcast(obj, src) if dist.is_initialized() else obj
@@ -208,7 +208,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         writes = self._watched_writes
         own = upload(self._flags(stop) + ([] if writes is None else [0]), torch.int64, self.root_device)
         if writes is not None:
-            own[-1] = writes.written
+            own[-1] = writes.written  # it may be a tensor on the device, which is not waited for
         pending = self._reduce_max(own)
 
         def received() -> list[int]:

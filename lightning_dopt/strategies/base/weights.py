@@ -27,6 +27,7 @@ class WeightSwap:
         self.others = dict(others or {})
         self.buffers: list[Tensor] = []
         if engine.buffers.buffers:
+            # unpack() writes only into the module's buffers, so the means pass through them.
             own = [t.clone() for t in engine.buffers.buffers.values()]
             engine.buffers.lane.live.copy_(means[-1])
             engine.buffers.unpack()
@@ -41,7 +42,7 @@ class WeightSwap:
 
     @property
     def lanes(self) -> list[tuple[Tensor, Tensor]]:
-        """The lanes that are swapped, each with what is held here."""
+        """The lanes that are swapped, each with the values that are held here."""
         pairs = zip(self.engine.flat.lanes, self.away, strict=True)
         return [(lane.live, away) for lane, away in pairs if away is not lane.live]
 

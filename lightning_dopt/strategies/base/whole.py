@@ -24,7 +24,7 @@ from lightning_dopt.slots import distinct
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 
 WAY = "`with trainer.strategy.whole_model():` on all ranks"
-"""What errors advise for code that needs all weights."""
+"""The advice that errors give to code that needs all weights."""
 PATIENCE = 15.0
 """Seconds after which a rank says that it waits for others to make the same call."""
 
@@ -67,6 +67,7 @@ class WholeModel(BaseStrategy):
         wait_for_all(name, self.timeout)
         with self._name_failed_rank("whole model"), torch.no_grad():
             values = self._gather_model(torch.device(device))
+        # Only rank 0's writes count.
         before = dict(zip(values, map(_summary, values.values()), strict=True)) if self.is_global_zero else {}
         with (
             patched(self, _is_whole=True),
@@ -176,6 +177,7 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
     while True:
         try:
             number = number or store.add(keys[rank], 1)
+            # add(0) reads a counter; get() would block until it exists.
             late = [other for other in late if store.add(keys[other], 0) < number]
         except dist.DistError:
             raise SyncError(f"{what} on rank {rank}: rank 0 has ended without it; all ranks must call it") from None
@@ -184,7 +186,7 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
             return
         line = f"{what} on rank {rank} waits for rank(s) {', '.join(map(str, late))}: all ranks must call it"
         if waited > timeout.total_seconds():
-            store.add(keys[rank], -1)
+            store.add(keys[rank], -1)  # so that a later call is not taken for this one
             raise SyncError(line)
         if waited > PATIENCE and not told:
             print(line, file=sys.stderr, flush=True)

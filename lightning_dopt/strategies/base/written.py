@@ -30,8 +30,8 @@ class WrittenWeights(Writes):
 
     Args:
         engine: The engine.
-        index: Its optimizers and their parameters.
-        on_write: What follows a write.
+        index: The optimizers of the module and their parameters.
+        on_write: The reaction to a write, see :data:`OnWrite`.
         whole_steps: Whether nothing but the user's code changes the weights during the forward and backward pass.
     """
 
@@ -137,7 +137,7 @@ class WrittenWeights(Writes):
 
     def warn(self, spoiler: str, advice: str) -> None:
         """Warn once if this rank has found a write. It does not wait for the device."""
-        if self.written is not False and not self._told:
+        if self.written is not False and not self._told:  # the truth of a tensor would wait for the device
             _later.read(torch.as_tensor(self.written), partial(self._warn, self.engine.step, spoiler, advice))
 
     def _warn(self, step: int, spoiler: str, advice: str, written: list[float]) -> None:

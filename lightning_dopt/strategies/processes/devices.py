@@ -1,4 +1,4 @@
-"""What all strategies need on an accelerator: tensors of the host in collectives, and groups over gloo."""
+"""Support for accelerators in all strategies: tensors of the host in collectives, and groups over gloo."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def answers(where: str, rank: int, step: int, watch: Watch | None) -> Iterator[N
     """Within the block, errors of communication outside the plan name the missing rank.
 
     Args:
-        where: What is communicated, in words.
+        where: The communication, in words, such as ``"broadcast"``.
         rank: This rank.
         step: The current optimizer step, counted from 1; 0 before there is an engine.
         watch: Knows which rank failed first; ``None`` before it runs.

@@ -37,7 +37,7 @@ class Hangs:
     def check(self) -> None:
         """Compare the current message with that of the last call."""
         place = self.watch.collective or self.waiting()
-        if place is not self._place:
+        if place is not self._place:  # by identity: an equal place may be a new wait
             self._place, self._since, self._printed = place, time.monotonic(), False
             if self._noted:
                 self._note("")
@@ -57,11 +57,11 @@ class Hangs:
 
     def _print(self, waited: float) -> None:
         notes: dict[int, Waiting] = {}
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # the store may have ended with rank 0
             notes = self._read()
         if min(notes, default=-1) == self.watch.rank:
             line = f"[rank {self.watch.rank}] no progress for {waited:.0f} s: {describe(notes, self.watch.size)}"
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(Exception):  # an error must not end the watch's thread
                 print(line, file=sys.stderr, flush=True)
         self._printed = bool(notes)
 
@@ -69,7 +69,7 @@ class Hangs:
         store, notes = self.watch.store, {}
         for rank in range(self.watch.size):
             key = f"dopt/hang/{rank}"
-            text = store.get(key).decode() if store.check([key]) else ""
+            text = store.get(key).decode() if store.check([key]) else ""  # get() blocks while the key is missing
             if text:
                 step, where, ranks = json.loads(text)
                 notes[rank] = Waiting(step, where, tuple(ranks))

@@ -75,8 +75,9 @@ class StopSignal:
         """Whether all ranks have agreed to stop."""
         self._undo = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         self._interrupted = False
+        # Only the main thread may set a signal handler.
         several = trainer.world_size > 1 and threading.current_thread() is threading.main_thread()
-        if several and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        if several and signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # a handler of the user stays
             signal.signal(signal.SIGINT, self._on_interrupt)
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
 
@@ -126,6 +127,7 @@ class StopSignal:
         if self.trainer.is_global_zero:
             print("\nAll ranks stop after the same step. Ctrl-C again stops at once.", file=sys.stderr, flush=True)
         if self._timer is None:
+            # A second Ctrl-C, in case ranks cannot agree.
             self._timer = threading.Timer(INTERRUPT_PATIENCE, _thread.interrupt_main)
             self._timer.daemon = True
             self._timer.start()
@@ -138,14 +140,14 @@ class StopSignal:
             _private.received_sigterm(self.trainer)
         launcher = self.trainer.strategy.launcher
         if launcher is not None:
-            launcher.kill(signum)
+            launcher.kill(signum)  # passes the signal on to the processes that this one has started
 
     def before_batch(self) -> None:
         """Stop or save if a rank has got a signal and ranks can exchange that now.
 
         Raises:
             SIGTERMException: a rank has got SIGTERM.
-            KeyboardInterrupt: the same, by Ctrl-C on this rank.
+            KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
         """
         if self._warned is not None and self.alone():
             self.requeue()

@@ -18,7 +18,7 @@ class Survivors:
     """Collectives over the ranks that have not failed, all through rank 0.
 
     Args:
-        world: Knows these ranks.
+        world: Knows which ranks have not failed.
     """
 
     def __init__(self, world: ProcessGroupWorld) -> None:

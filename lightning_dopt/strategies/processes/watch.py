@@ -177,12 +177,14 @@ class Watch:
 
         if time.monotonic() < self._mute_until:
             raise TimeoutError("the store did not answer a moment ago")
+        # A daemon, since the question may never return.
         thread = threading.Thread(target=ask, name="dopt-ask", daemon=True)
         thread.start()
         thread.join(self.patience)
         if errors:
             raise errors[0]
         if not answers:
+            # Or each further question would cost `patience` and a thread.
             self._mute_until = time.monotonic() + 10 * self.patience
             raise TimeoutError(f"the store did not answer within {self.patience} s")
         return answers[0]
@@ -204,6 +206,7 @@ class Watch:
         end_at: float | None = None
         while not self._stop.wait(self.poll):
             try:
+                # add(0) reads the counter without blocking.
                 if number != (number := int(self.store.add("dopt/notes", 0))):
                     failed, resting = self._read("failed"), self._read("resting")
                     self._silent = self._dead() or self._silent
@@ -223,7 +226,7 @@ class Watch:
     def _out_of_step(self, before: int | None, resting: dict[int, str]) -> int | None:
         """The step that this rank waits in. Ends the process if another rank has no batch for this step."""
         now = self.waiting_step()
-        if now is None or now != before:
+        if now is None or now != before:  # only a wait that has lasted for a whole poll counts
             return now
         ended = {r: int(n) for r, n in resting.items() if n and int(n) < now}
         if ended:
@@ -233,7 +236,7 @@ class Watch:
             self._note("failed", f"{now}|OutOfStepError: {line}; give all ranks the same number of batches")
             with contextlib.suppress(Exception):
                 print(f"OutOfStepError: {line}; give all ranks the same number of batches", file=sys.stderr, flush=True)
-            os._exit(1)
+            os._exit(1)  # the main thread is blocked, and would not see an exception
         return now
 
     def _end(self, others: dict[int, str]) -> None:
@@ -248,7 +251,7 @@ class Watch:
                 )
                 faulthandler.dump_traceback(sys.__stderr__ or sys.stderr)
         finally:
-            os._exit(1)
+            os._exit(1)  # the main thread hangs, and would not see an exception
 
 
 def _named(dead: list[int]) -> str:

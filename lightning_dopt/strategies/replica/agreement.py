@@ -125,7 +125,7 @@ class Agreement(Collectives):
         assert self.engine is not None
         assert self._changes is not None
         places = [0] * self.world_size
-        places[self.global_rank] = place.at(self.engine.step)
+        places[self.global_rank] = place.at(self.engine.step)  # with zeros elsewhere, the maximum is a gather
         own = upload([*places, *self._flags(stop), self._changes.trained, 0], torch.int64, self.root_device)
         own[-1] = self.driver is not None and self._writes.written
         pending = self._reduce_max(own)
@@ -158,7 +158,7 @@ class Agreement(Collectives):
         assert old is not None
         now = [name for name, p in module.named_parameters() if p.requires_grad]
         refuse_unequal_names(now, self.world_size)
-        old.run(old.restart())
+        old.run(old.restart())  # waits for messages in flight, which the new engine would not know
         before = {name: id(p) for name, p in old.parameters.items()}
         self._connect()
         engine = self.engine

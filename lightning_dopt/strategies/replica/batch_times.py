@@ -134,6 +134,7 @@ class SharedTimes:
 def _send(times: BatchTimes, engine: Engine) -> Pending:
     """Start to gather the times of all ranks: the maximum of a matrix in which each rank has filled its own row."""
     world = engine.world
+    # In collectives no rank waits for a single neighbor.
     row = torch.tensor(times.row(0 if engine.together else world.size))
     rows = torch.zeros(world.size, len(row))
     rows[world.rank] = row

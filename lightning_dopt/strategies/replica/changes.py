@@ -29,7 +29,7 @@ class Changes:
 
     @property
     def trained(self) -> bool:
-        """Whether the trainable parameters are no longer those that they were."""
+        """Whether other parameters are trainable than when this object was created."""
         return _trainable(self.module) != self._trained
 
 

@@ -61,7 +61,7 @@ class ReplicaCheckpoints:
 
     @property
     def restored_plan(self) -> str | None:
-        """The text of the plan in that state."""
+        """The text of the plan in the replica's state that has been read."""
         return None if self._restored is None else self._restored.get("engine", {}).get("plan")
 
     # ------------------------------------------------------------------ while training
@@ -129,7 +129,7 @@ class ReplicaCheckpoints:
         if self._showing and self.strategy.consensus is not None:
             if self.strategy.store.accepts_live_views:
                 for (_, view), (_, copy) in zip(tensors.found(given), tensors.found(copied(given)), strict=True):
-                    view.data = copy
+                    view.data = copy  # its views would show the replica's own weights after the swap
             self.strategy.consensus.hide()
         self._showing = False
 
@@ -151,6 +151,7 @@ class ReplicaCheckpoints:
                 self._save_all(checkpoint, given, path, write, storage_options)
             else:
                 whole_files.finish(s.checkpoint_io)
+                # Rank 0's path: names may hold metrics that differ between ranks.
                 s.store.write_alone(checkpoint, path if s.interrupted else s.broadcast(path), write)
         finally:
             self.hide()
@@ -203,7 +204,7 @@ class ReplicaCheckpoints:
         """The present state of this replica that an ordinary checkpoint lacks, as views. Call it within ``consensus.own()``."""
         s, engine = self.strategy, self.strategy.engine
         assert engine is not None
-        engine.run(engine.land())
+        engine.run(engine.land())  # a message in flight is saved as its result
         return {
             "state_dict": self._state_dict(),
             "engine": engine.state_dict(),

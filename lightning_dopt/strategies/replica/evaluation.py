@@ -49,7 +49,7 @@ class ReplicaEvaluation(Agreement):
         if self.consensus is not None and self.consensus.shown and self.driver is not None:
             if self.consensus.hide():
                 self._writes.write()
-            self._writes.synced()
+            self._writes.synced()  # the swap itself is no write
         super().on_validation_end()
 
     def finish_training(self) -> None:
@@ -74,7 +74,7 @@ class ReplicaEvaluation(Agreement):
         if self.driver is None or self.consensus is None or done:
             return
         self._compare_places(Place.END)
-        self._checkpoints.end()
+        self._checkpoints.end()  # before finish() changes the state from which training can be resumed
         self.driver.finish()
         for parameter in self.driver.engine.parameters.values():  # frees memory for the mean
             parameter.grad = None

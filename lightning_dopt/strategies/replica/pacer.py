@@ -79,6 +79,7 @@ class Pacer:
         self.begin()
         assert self._since is not None
         began, stalled = self._since
+        # Waiting for others is not slowness.
         self._seconds += time.perf_counter() - began - (self.engine.world.ledger.stall_s - stalled)
         self._steps += 1
         self.taken += 1

@@ -44,7 +44,7 @@ def refuse_places(places: Sequence[int]) -> None:
         places: The result of :meth:`Place.at` for each rank.
 
     Raises:
-        SyncError: they are not all at one place.
+        SyncError: the ranks are at different places.
     """
     if len(set(places)) == 1:
         return

@@ -157,7 +157,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         check_pace(name, pace, self.plan)
         self.measure_every = check_int(name, "measure_every", measure_every, 0)
         self.link_step_seconds = check_step_seconds(name, link_step_seconds, link)
-        make_links(0, 1, on_lost_peer, None if leave_out else patience, rest, name)
+        make_links(0, 1, on_lost_peer, None if leave_out else patience, rest, name)  # these two only check the options
         make_leave_out(name, leave_out, patience, 1, on_lost_peer)
         self.patience, self.rest, self.leave_out = patience, rest, leave_out
         if leave_out and pace is not None:
@@ -242,7 +242,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         world.clock = LinkClock(self.link) if self.link is not None else None
         with self._name_failed_rank("comparison of options"):
             refuse_unequal_ranks(self._options(), module)
-        self._resumed = self._checkpoints.restored
+        self._resumed = self._checkpoints.restored  # before begin(), which uses the state up
         if not self.restore_checkpoint_after_setup:
             _private.release_loaded_weights(trainer)  # before anchors and memories are created
         self.plan = with_dense_tables(self.plan, module, self._checkpoints.restored_plan)
@@ -260,7 +260,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.leave_out:
             check_late_steps(self.leave_out, module, trainer)
         self._checkpoints.begin()
-        self.driver.check()
+        self.driver.check()  # after begin(), which may restore the plan that the run began with
         early = self._exchange_now if self.in_step and self.engine.together else None
         late = self.plan.overlaps or self.leave_out > 0
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
@@ -325,7 +325,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if not self._begun:
             self._begin_training()
         assert self.consensus is not None
-        self.consensus.known.forget()
+        self.consensus.known.forget()  # the step makes the kept mean useless; this frees it
         if self._in_local_step:
             self.driver.writes.before_forward()
             return super().training_step(*args, **kwargs)
@@ -344,7 +344,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self._has_local_steps and engine.can_skip_step_hooks:
             return self._local_step(driver, optimizer, closure, model or driver.module, kwargs)
         if self.pacer is not None and not self.pacer.takes_part:
-            closure()
+            closure()  # for Lightning, which insists on it; training_step returns at once
             engine.skip(1)
             engine.run(self.pacer.agree())
             self._measure(driver)

@@ -78,7 +78,7 @@ def is_whole(address: str) -> bool:
 def surviving(address: str) -> str:
     """``address``, or its successor if that is complete and was cut short on its way there."""
     part = f"{address}.part"
-    stays = address.startswith(("http://", "https://")) or is_whole(address)
+    stays = address.startswith(("http://", "https://")) or is_whole(address)  # nothing is saved over HTTP
     return address if stays or not is_whole(part) else part
 
 

@@ -14,7 +14,7 @@ from lightning_dopt.strategies.resume import whole_files
 _TIMEOUT = 1800.0
 """Seconds that the main file waits for the files of other ranks."""
 _GRACE = 20.0
-"""The same from the moment that the run has failed."""
+"""Seconds that it still waits for them once the run has failed."""
 _WRITTEN = "written"
 
 
@@ -44,11 +44,11 @@ class Background:
 
         def guarded() -> None:
             if not self._failed:
-                self._failed = True
+                self._failed = True  # stays set if the action raises
                 action()
                 self._failed = False
 
-        self.io.save_checkpoint({}, "", storage_options=guarded)
+        self.io.save_checkpoint({}, "", storage_options=guarded)  # WholeFiles runs it in the plugin's thread
 
     def report(self, tag: str, rank: int, what: str, write: Callable[[], None]) -> None:
         """Write the file of a rank, and tell rank 0 the outcome. ``what`` begins the error."""
@@ -69,7 +69,7 @@ class Background:
         def last() -> None:
             deadline = time.monotonic() + _TIMEOUT
             for rank in ranks:
-                while not self._store.check([_key(tag, rank)]):
+                while not self._store.check([_key(tag, rank)]):  # get() would block the store for the other threads
                     if self._interrupted():
                         deadline = min(deadline, time.monotonic() + _GRACE)
                     if time.monotonic() > deadline:

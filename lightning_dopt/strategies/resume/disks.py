@@ -70,7 +70,7 @@ class Disks:
             result = action()
         except Exception as error:
             line = f"{what} on {self.node}: {first_line(error)}"
-            self.gather(line)
+            self.gather(line)  # the other ranks wait in the gather below
             if isinstance(error, OSError) and error.errno is not None:
                 raise OSError(error.errno, line) from error
             raise
@@ -109,6 +109,7 @@ def _routes(ranks: Mapping[int, tuple[int, list[str], list[str]]]) -> list[tuple
     routes: dict[tuple[str, int], tuple[str, int, int]] = {}
     for target, (node, _, lacking) in sorted(ranks.items()):
         for name in lacking:
+            # A rank of the same node first.
             holders = [(other != node, rank) for rank, (other, names, _) in ranks.items() if name in names]
             routes.setdefault((name, node), (name, min(holders)[1], target))
     return list(routes.values())
@@ -141,7 +142,7 @@ def _send(path: str, target: int) -> None:
             while part := file.read(_PART):
                 plain.send(torch.frombuffer(bytearray(part), dtype=torch.uint8), target)
     finally:
-        plain.send(None, target)
+        plain.send(None, target)  # also after an error, or the receiver would wait for ever
 
 
 def _receive(path: str, source: int) -> None:
@@ -152,6 +153,6 @@ def _receive(path: str, source: int) -> None:
                 file.write(part.numpy())
                 part = plain.receive(source)
     except OSError:
-        while part is not None:
+        while part is not None:  # take the rest, or the sender would wait for ever
             part = plain.receive(source)
         raise

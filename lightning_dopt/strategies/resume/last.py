@@ -1,4 +1,4 @@
-"""Which checkpoint a run resumes from. Lightning chooses on each rank alone, before the ranks are connected."""
+"""Chooses the checkpoint that a run resumes from. Lightning chooses on each rank alone, before the ranks are connected."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
 
     Args:
         disks: All ranks.
-        path: What Lightning has chosen on this rank; ``None`` if it has found nothing.
+        path: The path that Lightning has chosen on this rank; ``None`` if it has found nothing.
         trainer: Trainer of this run.
         wants_last: Whether the user has asked for ``"last"``.
 

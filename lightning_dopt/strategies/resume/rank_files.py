@@ -1,4 +1,4 @@
-"""Checkpoints with a file for each rank next to the ordinary one: a strategy's side of them."""
+"""The hooks of a strategy for checkpoints with a file for each rank next to the ordinary one."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class HasStore(ParallelStrategy):
         """Return plain data of all ranks that have not failed, by rank. Collective."""
 
     def choose_checkpoint(self, trainer: Any, wanted: Any) -> Any:
-        """Return what Lightning shall take for ``ckpt_path``. Called before the ranks are connected."""
+        """Return the value that Lightning takes for ``ckpt_path``. Called before the ranks are connected."""
         self._wants_last = wanted == "last"
         if wanted == "hpc" and self.global_rank != 0 and trainer.state.fn == TrainerFn.FITTING:
             return None  # only the first node is sure to have it
@@ -80,7 +80,7 @@ class RankFiles(HasStore):
 
     def save_checkpoint(self, checkpoint: State, filepath: Any, storage_options: Any = None) -> None:
         """Write a file for each rank, then the main file with one model, then remove the files of the save before."""
-        save = super().save_checkpoint
+        save = super().save_checkpoint  # super() has no arguments to work with in an inner function
 
         def write(state: State, path: Any) -> None:
             if self.global_rank == 0:

@@ -44,7 +44,7 @@ class Main:
     path: Any
     """Path of the main file, as given on this rank."""
     state: State | None
-    """Its contents; ``None`` if this rank lacks it."""
+    """Contents of the main file; ``None`` if this rank lacks it."""
     entry: Any
     """The strategy's entry, on all ranks; ``None`` if it has none."""
     places: list[str]
@@ -54,7 +54,7 @@ class Main:
     disks: Disks
     read: Read
     released: bool = False
-    """Whether this rank has the file, but has given up its contents for the memory."""
+    """Whether this rank has the file, but has dropped its contents to save memory."""
 
 
 class RankReader:
@@ -72,7 +72,7 @@ class RankReader:
 
     def readers(self) -> Disks:
         """The ranks that take part in the load that begins now."""
-        together, self.all_load = self.all_load, False
+        together, self.all_load = self.all_load, False  # only once: the user may call a later load on one rank
         return Disks(self.ranks, together and self.ranks.world_size > 1)
 
     def find(self, path: Any, read: Read, key: str, tag: str) -> Main:
@@ -172,7 +172,7 @@ class RankReader:
             )
         assert mine is not None
         completion, sources = references.Completion(mine), references.sources_of(mine)
-        del mine
+        del mine  # so that set_aside() frees the file's tensors
         others = (_existing(main, tag, other, size) for other in sources if other != references.MAIN)
         aside = rank not in lacking and any(_is_large(file, place) for file in others)
         self._complete(main, tag, completion, sources, lacking, place if aside else None)
@@ -205,7 +205,7 @@ class RankReader:
         if main.state is not None and references.MAIN in sources:
             completion.take(main.state)
             sources.remove(references.MAIN)
-        main.state = None
+        main.state = None  # frees its memory before other files are read
         for other in {other for theirs in disks.gather(sources).values() for other in theirs} - {references.MAIN}:
             if file := (self._spare if other in lacking else _existing)(main, tag, other, size):
                 have[str(other)] = file

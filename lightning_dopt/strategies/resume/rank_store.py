@@ -157,7 +157,7 @@ class RankStore(RankReader):
             OSError: the main file cannot be written; the checkpoint before stays.
         """
         self.writers().agreed(f"cannot write {save.path}", write_main)
-        if self.ranks.interrupted:
+        if self.ranks.interrupted:  # ranks could not agree on this save, so the files of the one before stay
             return
         self._committed.add(save.path)
         with warns_on_error(f"{save.path} is saved, but files of the save before stay"):
@@ -190,7 +190,7 @@ class RankStore(RankReader):
 
             def rename() -> None:
                 outcome()
-                stack.close()
+                stack.close()  # renames the main file
 
             self.commit(save, rename)
 

@@ -51,6 +51,7 @@ class Contents:
         self._stale: set[int | None] = set()
         new: dict[Hashable, Sequence[Tensor]] = {}
         for path, tensor in tensors.found(state):
+            # A secret stays in its own rank's file, and no digest of it is sent.
             if not _is_large(tensor) or SECRET in path or (place := tensors.place(tensor)) in new:
                 continue
             cut = tensor.dim() == 1 and len(tensor) in self.cuts and path[0] != KEY  # there they are parts already
@@ -147,7 +148,7 @@ class Completion:
     Each tensor gets memory of its own: optimizers continue in the memory that they load.
 
     Args:
-        state: As read from the file.
+        state: The contents of the rank's file, as they were read.
     """
 
     def __init__(self, state: State) -> None:
@@ -175,7 +176,7 @@ class Completion:
         for part, key in Contents(source, source.get(KEY, {}).get("cuts")):
             if key in self._wanted and key not in self._found:
                 self._found[key] = part
-                if part.untyped_storage().nbytes() == part.nbytes:
+                if part.untyped_storage().nbytes() == part.nbytes:  # a view would keep its whole buffer alive
                     self._free.add(key)
 
     @property
@@ -241,5 +242,5 @@ def _is_large(tensor: Tensor) -> bool:
 
 @cache
 def _stamp(dtype: torch.dtype) -> int:
-    """Makes the digests of equal bytes differ between types."""
+    """Return a number that makes the digests of equal bytes differ between types."""
     return int.from_bytes(str(dtype).encode()[-7:], "little")

@@ -33,7 +33,7 @@ KEY = "lightning_dopt"
 
 def new_run() -> str:
     """A name that distinguishes the saves of one fit from those of others."""
-    return uuid.uuid4().hex[:8]
+    return uuid.uuid4().hex[:8]  # not from a generator that users seed
 
 
 def new_tag(global_step: int, run: str | None = None) -> str:
@@ -68,7 +68,7 @@ def local(path: Any) -> Iterator[Any]:
 
 
 def saves(path: str | os.PathLike[str]) -> list[str]:
-    """The tags of the saves that have a folder for the checkpoint at ``path``; the user's files there are none."""
+    """The tags of the saves that have a folder for the checkpoint at ``path``; the user's own files there are left out."""
     return [name for name in whole_files.names(f"{path}.replicas") if _SAVE.fullmatch(name)]
 
 

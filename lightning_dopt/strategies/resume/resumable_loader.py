@@ -76,7 +76,7 @@ class SeededLoader:
         """The next batch of a pass that `open` has started.
 
         Args:
-            batches: What `open` has returned.
+            batches: The iterator that `open` has returned.
             draws: Whether this may draw random numbers in this process.
 
         Raises:
@@ -112,7 +112,7 @@ class SeededLoader:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return type(self._loader)
+        return type(self._loader)  # for isinstance(), by which Lightning knows a DataLoader
 
 
 class ResumableLoader(SeededLoader):

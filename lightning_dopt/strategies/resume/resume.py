@@ -191,6 +191,7 @@ def _without_secret(state: Any) -> Any:
 def _repeat(trainer: Trainer, batches: int) -> None:
     """Load ``batches`` combined batches again and drop them, except from stateful loaders."""
     passes = loops.passes(trainer)
+    # Stateful loaders are at their position already, and must not advance.
     loops.set_passes(trainer, [one if isinstance(one, LoaderPass) else repeat(None) for one in passes])
     for done in range(batches):
         try:
@@ -259,7 +260,7 @@ def _set_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
 
 
 def _unnoticed(loader: SeededLoader) -> Start:
-    return object(), torch.get_rng_state()
+    return object(), torch.get_rng_state()  # a new object equals no epoch, so each pass is a first one
 
 
 def _settle_counters(saved: dict[str, Any], state: dict[str, Any]) -> None:

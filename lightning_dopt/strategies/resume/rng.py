@@ -40,6 +40,7 @@ def rng_state() -> dict[str, Any]:
             "gauss": float(legacy["gauss"]),
         }
     kind, functions = _accelerator()
+    # Asking for the state would initialize the accelerator.
     if hasattr(functions, "is_initialized") and functions.is_initialized():
         state[kind] = [functions.get_rng_state(torch.device(kind, k)) for k in range(functions.device_count())]
     return state
@@ -115,7 +116,7 @@ class RandomStream:
         outside = _read()
         random.seed(seed)
         if outside[2] is not None:
-            sys.modules["numpy"].random.seed(seed % 2**32)
+            sys.modules["numpy"].random.seed(seed % 2**32)  # its legacy generator takes 32 bits
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed the accelerators as well
         self._states = _read()
         _write(outside)

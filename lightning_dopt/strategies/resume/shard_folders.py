@@ -34,7 +34,7 @@ def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, wri
         disks: All ranks.
         path: Path of the folder, or of the file if rank 0 writes the whole model.
         leader: Whether this is the first rank of its node.
-        checkpoint: What ``write`` saves; it takes the shards out.
+        checkpoint: The checkpoint that ``write`` saves; ``write`` takes the shards out of it.
         key: The entry of ``checkpoint`` that gets the checksums of the folder's files.
         write: Writes to a local path. Collective.
     """
@@ -61,7 +61,7 @@ def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, wri
 
 
 def _make_room(path: str, part: str, rank: int, leader: bool) -> None:
-    """Remove what a killed save has left."""
+    """Remove the files that a killed save has left."""
     if whole_files.is_local(path):
         if leader:
             whole_files.discard(part)
@@ -69,7 +69,7 @@ def _make_room(path: str, part: str, rank: int, leader: bool) -> None:
                 whole_files.remove(part)
     elif rank == 0:
         if addresses.is_whole(f"{path}.part/{META}"):
-            _publish(path)
+            _publish(path)  # a complete save that was killed on its way: the copy at `path` may be torn
         elif whole_files.names(f"{path}.part"):
             whole_files.discard(f"{path}.part")
 
@@ -89,7 +89,7 @@ def _checksum(file: str) -> int:
 
 
 def _hand_in(file: str, address: str | None) -> None:
-    """Make a file last: on this disk, or at an address."""
+    """Make a file durable: flush it to this disk, or upload it to an address."""
     if address is None:
         whole_files.to_disk(file)
     else:
@@ -114,7 +114,7 @@ def _publish(address: str) -> None:
         raise OSError(f"{address}.part was written, but is not listed")
     with suppress(OSError):  # copying tells if it is missing
         fs.makedirs(inner, exist_ok=True)
-    for name in sorted(names, key=lambda name: name == META):
+    for name in sorted(names, key=lambda name: name == META):  # META last: it marks the folder as complete
         addresses.copy(f"{address}.part/{name}", f"{address}/{name}")
     for name in whole_files.names(address):
         if name.endswith(".distcp") and name not in names:
@@ -199,7 +199,7 @@ def load(
 
     Raises:
         FileNotFoundError: no node has one of the files.
-        ValueError: one is damaged, and no node has a better one.
+        ValueError: a file is damaged, and no node has a better one.
     """
     node, what = disks.ranks.node_rank, f"cannot read {path}"
     reports = disks.gather((node, disks.node, current and os.path.isfile(path)))

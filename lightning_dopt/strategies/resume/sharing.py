@@ -35,7 +35,7 @@ class SharedDisks:
             return {MAIN: main} if rank == 0 else {}
         offered = {MAIN: sorted(main)} if rank == 0 else {}
         offered[rank] = sorted(own.digests.difference(main))
-        offers = disks.gather(offered if rank != together[-1] else {})
+        offers = disks.gather(offered if rank != together[-1] else {})  # only higher ranks refer to a file
         if len(together) == 1:
             return {MAIN: main} if rank == 0 else {}
         found = {source: keys for other in together for source, keys in offers.get(other, {}).items()}
@@ -58,11 +58,11 @@ def first_ranks(disks: Disks, folder: str) -> dict[int, int]:
         return {rank: rank}
     with suppress(OSError):  # writing the file will say why
         whole_files.touch(f"{folder}/{rank}")
-    disks.gather(None)
+    disks.gather(None)  # a barrier: all marks exist before any rank lists them
     seen = [rank]
     with suppress(OSError):
         seen += [int(name) for name in whole_files.names(folder) if name.isdigit()]
-    firsts = disks.gather(min(seen))
+    firsts = disks.gather(min(seen))  # also a barrier, before the marks are removed
     with suppress(OSError):
         whole_files.discard(folder)
     return firsts

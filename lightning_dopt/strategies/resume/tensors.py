@@ -22,6 +22,7 @@ def replaced(value: Any, change: Callable[[Path, Tensor], Any]) -> Any:
 def _replaced(value: Any, change: Callable[[Path, Tensor], Any], path: Path, above: set[int]) -> Any:
     if isinstance(value, Tensor):
         return change(path, value)
+    # `above` stops at a container that holds itself.
     if not (isinstance(value, dict) or type(value) in (list, tuple)) or id(value) in above:
         return value
     above.add(id(value))

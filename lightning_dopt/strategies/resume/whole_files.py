@@ -20,11 +20,11 @@ from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheck
 from lightning_dopt.strategies.resume import addresses
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
-"""What torch and Lightning call the files of a checkpoint that is a folder."""
+"""The names that torch and Lightning give to the files of a checkpoint that is a folder."""
 _OF_ONE_SAVE = re.compile(r".*\.replicas/step=[^/]*/[^/]*|.*\.part")
 """Names under which no file of an earlier save is."""
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
-"""How network mounts say that they have no ``fsync``."""
+"""The errors by which network mounts say that they have no ``fsync``."""
 
 
 class WholeFiles(TorchCheckpointIO):
@@ -149,6 +149,7 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
     """
     if not is_local(path):
         part = f"{path}.part"
+        # After a kill it is the only whole copy, and is about to be overwritten.
         if addresses.surviving(str(path)) == part:
             addresses.copy(part, str(path))
         write(part)
@@ -172,14 +173,14 @@ def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Itera
     os.makedirs(folder, exist_ok=True)
     try:
         write(part)
-        to_disk(part)
+        to_disk(part)  # before the rename, or a power cut could leave the name without contents
         yield
         os.replace(part, target)
-    except BaseException:
+    except BaseException:  # also Ctrl-C
         if os.path.exists(part):
             os.remove(part)
         raise
-    to_disk(folder)
+    to_disk(folder)  # makes the new name durable
 
 
 def exchange(part: str, path: str | os.PathLike[str]) -> None:

@@ -1,4 +1,4 @@
-"""What an exported model needs besides the anchors: its description, the names of its weights, and the untrained ones."""
+"""The constants that an export adds to the anchors: the model's description, its weights' names, and untrained weights."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EXPORT = "lightning_dopt.export"
 
 
 def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
-    """Return it on rank 0, from a checkpoint as the module's own hook leaves it. Collective."""
+    """Return the packed constants on rank 0, from a checkpoint as the module's own hook leaves it. Collective."""
     module, present = trainer.lightning_module, tensors.present()
     names = {id(present[name]): name for name in tensors.names}
     plain = module.state_dict(keep_vars=True)
@@ -35,7 +35,7 @@ def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
     adapters_only = about is not None and about.get("kind") == "peft"
     for key, value in state.items():
         if key not in aliases and not adapters_only:
-            gathered = whole(value) if isinstance(value, Tensor) else value
+            gathered = whole(value) if isinstance(value, Tensor) else value  # collective, so before the `continue`
             if not tensors.leads:
                 continue
             rest[key] = gathered.cpu() if isinstance(gathered, Tensor) else gathered
@@ -50,7 +50,7 @@ def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
 
 
 def _is_storable(value: Any) -> bool:
-    """Extra states of modules may be any object, which only pickle could store."""
+    """Whether a value can be stored without pickle; extra states of modules may be any object."""
     try:
         return isinstance(value, Tensor) or bool(trees.pack(value))
     except TypeError:

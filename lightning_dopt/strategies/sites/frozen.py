@@ -33,10 +33,10 @@ class FrozenWeights:
         codes = [name for name, buffer in tensors.module.named_buffers() if _holds_codes(buffer)]
         self._at_start = self._checksums([*self._parameters, *codes])
         self.digests: dict[str, int] = {}
-        """By name."""
+        """The digest of each frozen weight, by name."""
         total = hashlib.sha256()
         for name in self._at_start:
-            values = whole(present[name])
+            values = whole(present[name])  # collective, so on all ranks
             if tensors.leads:
                 self.digests[name] = zlib.crc32(data := _bytes(values))
                 if name not in codes:
@@ -62,7 +62,7 @@ class FrozenWeights:
         return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
 
     def moved(self) -> set[str]:
-        """Return the names of those that have changed on this rank since the start."""
+        """Return the names of the frozen weights that have changed on this rank since the start."""
         return {name for name, now in self._checksums(list(self._at_start)).items() if now != self._at_start[name]}
 
     def warn_if_moved(self) -> None:
@@ -74,13 +74,13 @@ class FrozenWeights:
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint of rank 0 holds of it. Not collective."""
+        """Return the digests for a checkpoint of rank 0. Not collective."""
         moved = self._moved | self.moved() if self._tensors.leads else ()
         return {"frozen": self.hash, "digests": self.digests, "moved": sorted(moved)}
 
 
 def _holds_codes(buffer: Tensor) -> bool:
-    """Counters and indices, which have 64 bits, and flags may differ between sites."""
+    """Whether a buffer holds quantized weights. Counters and indices, which have 64 bits, and flags may differ between sites."""
     inexact = buffer.is_floating_point() or buffer.is_complex()
     narrow = buffer.itemsize == 1 if inexact else buffer.itemsize <= 4 and buffer.dtype != torch.bool
     return narrow and buffer.numel() > 1 and not buffer.is_quantized

@@ -85,6 +85,7 @@ class Leader:
 
         result, error = self.background.run(outcome(), self._idle, self._every)
         if error is not None:
+            # Only plain data is sent, so other ranks get the name of a built-in class.
             kind = next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == "builtins")
             self._order("raise", (kind, str(error)))
             raise error

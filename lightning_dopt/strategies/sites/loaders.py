@@ -34,7 +34,7 @@ class SiteLoaders:
         self._samplers: list[tuple[Any, int]] = []
 
     def watch(self, trainer: Trainer) -> Callable[[], None]:
-        """Set :attr:`training` while Lightning creates the training loaders; its stage does not tell. Returns the undoing."""
+        """Set :attr:`training` while Lightning creates the training loaders; its stage does not tell. Returns an undo function."""
         setup_data = trainer.fit_loop.setup_data
 
         def watched() -> None:
@@ -77,6 +77,7 @@ class SiteLoaders:
     def _share(self, sampler: Any, size: int, batches: BatchSampler | None) -> PartitionSampler:
         """Keep those of a rank's samples that are in this site's share. Shares depend on the size of the data set alone."""
         assert self.shares is not None
+        # One fixed seed, so that all sites divide the samples alike.
         order = torch.randperm(size, generator=torch.Generator().manual_seed(0), device="cpu")
         in_share = order % self.shares == self.number % self.shares
         length = math.ceil(len(sampler) / self.shares)

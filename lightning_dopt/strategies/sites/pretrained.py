@@ -1,4 +1,4 @@
-"""Which weights of a module are pretrained, so that sites need not upload them."""
+"""Finds the weights of a module that are pretrained, so that sites need not upload them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Pretrained:
     def __init__(self, module: nn.Module) -> None:
         hook: Any = getattr(module, "pretrained_weights", None)
         self.models = [] if hook is not None else _models(module)
-        """Where an export finds them."""
+        """The models in which an export finds the pretrained weights."""
         self.lookup = from_transformers(self.models, download=False)
         if hook is not None:
             weights = cache(hook)

@@ -53,15 +53,15 @@ class SiteRounds(Callback):
 
     Args:
         trainer: Trainer of the fit.
-        plan: Between the sites.
+        plan: The plan between the sites.
         leader: Runs the protocol on rank 0.
         run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
     """
 
     entry: Entry | None = None
-    """On rank 0 only."""
+    """This site's entry into the run; on rank 0 only."""
     site: Site
-    """On rank 0 only."""
+    """The protocol of this site; on rank 0 only."""
     loaders: SiteLoaders
     tensors: SiteTensors
     writes: Writes
@@ -194,11 +194,11 @@ class SiteRounds(Callback):
         return self._state() | about | {"stores_constants": site.created or died_early}
 
     def _refuse_ended(self) -> None:
-        """A site with nothing to train returns the run's model only if the run has ended during its own start."""
+        """Refuse a run with nothing left to train; if it has ended while this site was starting, only warn."""
         site, url = self.site, self.site.client.store.url
         state = "was stopped at" if site.stopped else "has ended at" if site.head.last else "is already at"
         line = f"{url}: the run {state} step {site.head.reached}, so site {site.options.name} has nothing to train"
-        if site.head.time - 0.1 > self._entered:
+        if site.head.time - 0.1 > self._entered:  # records round their time to 0.1 s
             rank_zero_warn(f"{line}, and returns the run's model")
             return
         more = f"`dopt stop {url} --undo`" if site.stopped else "a larger max_steps"
@@ -235,6 +235,7 @@ class SiteRounds(Callback):
             return
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self.leader.leads and isinstance(loss, Tensor) and loss.numel() == 1:
+            # Lightning has divided the loss; it stays a tensor, so that the host does not wait for the device.
             self._loss = self._loss + loss.detach().reshape(()).float() * trainer.accumulate_grad_batches
             self._batches += 1
         steps = self._count_steps()
@@ -300,7 +301,7 @@ class SiteRounds(Callback):
         return self._state()
 
     def _state(self) -> dict[str, Any]:
-        """What all ranks need to know after a sync."""
+        """Count the bytes sent, and return the state that all ranks need after a sync."""
         site, traffic = self.site, self.site.client.traffic
         payload, overhead = self._reported
         # The overhead consists of snapshots, offers and records.

@@ -58,7 +58,7 @@ class SiteResume(ExactResume):
     """Adds the site's own state to the file of each rank."""
 
     site: dict[str, Any] | None = None
-    """What the present save adds."""
+    """The site's state that the present save adds."""
     loaded: dict[str, Any] | None = None
 
     def save_state(self, trainer: Trainer) -> dict[str, Any]:
@@ -254,6 +254,7 @@ class AtSite(BaseStrategy):
         try:
             super().save_checkpoint(checkpoint, filepath, storage_options)
         finally:
+            # Frees the copy of the weights; the rest serves checkpoints that are saved later.
             self._resume.site = self._resume.site and {**self._resume.site, "own": None}
 
     # ------------------------------------------------------------------ end
@@ -372,7 +373,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
 
 
 class ShardedSiteStrategy(AtSite, ShardedStrategy):
-    """What ``SiteStrategy(inside="sharded")`` creates: a site with FSDP2 over its ranks. See :class:`SiteStrategy`."""
+    """A site with FSDP2 over its ranks, as ``SiteStrategy(inside="sharded")`` creates it. See :class:`SiteStrategy`."""
 
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         self.inside = "sharded"

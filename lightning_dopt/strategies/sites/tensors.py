@@ -42,7 +42,7 @@ class SiteTensors:
     Tensors travel one at a time, so a device never holds more than one whole tensor of a sharded model.
 
     Args:
-        module: On its devices.
+        module: The module, already on its devices.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -79,7 +79,7 @@ class SiteTensors:
         """Refuse a module that trains other parameters than when it joined.
 
         Raises:
-            ValueError: it does, or a buffer has another shape.
+            ValueError: other parameters are trained, or a buffer has another shape.
         """
         present = self.present()
         now = {name: _shape(t) for name, t in present.items() if name in self.buffers}
@@ -147,6 +147,7 @@ class SiteTensors:
         own, self._own = self._own, None
         if own is None:
             return False
+        # Digests first, since comparing values gathers the whole model.
         written = agree and _on_any_rank(self._digests() != self._shown) and _on_any_rank(self._differs())
         present, self._values = self.present(), {}
         for name, values in {} if written else own.items():
@@ -156,7 +157,9 @@ class SiteTensors:
     def _differs(self) -> bool:
         """Return on rank 0 whether the parameters differ from the shown ones by more than rounding."""
         pairs = ((now, self._values[name]) for name in self.parameters for now in self.read([name]).values())
-        return sum(not same_but_for_rounding(now, shown.to(now.dtype)) for now, shown in pairs) > 0  # reads all
+        return (
+            sum(not same_but_for_rounding(now, shown.to(now.dtype)) for now, shown in pairs) > 0
+        )  # not any(): all ranks must read all
 
     def _digests(self) -> list[int]:
         present = self.present()

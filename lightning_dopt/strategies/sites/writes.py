@@ -21,7 +21,7 @@ class Writes(writes.Writes):
         self._marked = self._sample()
 
     def continue_from_mark(self) -> None:
-        """Compare with these next, because the user's code has changed them and the site's own were not restored."""
+        """Compare with the marked weights next: the user's code has changed them, so the site's own were not restored."""
         self._last = self._marked
 
     def found(self) -> bool:

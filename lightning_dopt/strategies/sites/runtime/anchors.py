@@ -34,8 +34,8 @@ class Anchor:
     """The anchor of a fragment with its outer optimizer, which all sites share, and this site's error feedback.
 
     Args:
-        fragment: Its layout.
-        values: The start; it is taken over.
+        fragment: The layout of the fragment.
+        values: The first values of the anchor; they are not copied.
     """
 
     def __init__(self, fragment: Fragment, values: Tensor) -> None:
@@ -45,7 +45,7 @@ class Anchor:
         self._memory = as_compressor(fragment.sync.codec)[1]
         self.residuals = self._memory.state(values) if self._memory is not None else {}
         count = 0 if fragment.buffers else min(FINGERPRINT, fragment.numel)
-        generator = torch.Generator().manual_seed(0)
+        generator = torch.Generator().manual_seed(0)  # all sites compare the same places
         self._places = torch.randint(max(fragment.numel, 1), (count,), generator=generator, device="cpu")
 
     def _reset_optimizer(self) -> None:
@@ -70,7 +70,7 @@ class Anchor:
             if shutil.disk_usage(tempfile.gettempdir()).free > 10 * self.values.nbytes:
                 file = tempfile.TemporaryFile()  # noqa: SIM115
                 file.writelines(trees.stream(self._optimizer.state_dict()))
-                file.flush()
+                file.flush()  # a full disk must show before the state is cleared
                 self._offloaded = file
                 self._optimizer.state.clear()
 
@@ -157,6 +157,7 @@ class Anchor:
 
     def fingerprint(self) -> list[float]:
         """Return some values, the same ones at all sites."""
+        # JSON has no NaN, and eight digits keep offers short.
         return [float(f"{value:.8g}") for value in self.values[self._places].nan_to_num().tolist()]
 
     def shared(self, lookup: Lookup = pretrained.nothing) -> dict[str, Any]:

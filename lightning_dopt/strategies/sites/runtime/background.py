@@ -29,9 +29,9 @@ class Background:
         """Wait for a coroutine, and do what it asks for with :meth:`in_caller`. An error here cancels it.
 
         Args:
-            coroutine: What to run.
+            coroutine: The coroutine to run.
             idle: Called whenever nothing has happened for ``every`` seconds.
-            every: That time.
+            every: Seconds between two calls of ``idle``.
         """
         requests: Requests = queue.SimpleQueue()
 
@@ -40,7 +40,7 @@ class Background:
             return await coroutine
 
         future = asyncio.run_coroutine_threadsafe(asking_here(), self._loop)
-        future.add_done_callback(lambda _: requests.put(None))
+        future.add_done_callback(lambda _: requests.put(None))  # wakes the loop below
         try:
             while not future.done():
                 try:

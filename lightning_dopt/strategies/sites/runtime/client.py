@@ -36,12 +36,12 @@ class Checksum:
 
     def unwrap(self, key: str, data: bytes) -> bytes | None:
         """Return the content of an object; ``None`` if it is damaged."""
-        content, line = data[:-79], data[-79:]
+        content, line = data[:-79], data[-79:]  # the length of _line()
         return content if line == self._line(key, content) else None
 
     @staticmethod
     def _line(key: str, content: bytes) -> bytes:
-        digest = hashlib.sha256(key.encode() + b"\0")
+        digest = hashlib.sha256(key.encode() + b"\0")  # with the key, a copy under another name is damaged
         digest.update(content)
         return b'\n{"sha256":"%s"}\n' % digest.hexdigest().encode()
 
@@ -119,7 +119,7 @@ class Stopwatch:
 
 async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], at_once: int) -> None:
     """Await a function for all items, a few at a time. The first error cancels the rest."""
-    waiting = iter(items)
+    waiting = iter(items)  # shared, so that each item goes to one worker
 
     async def work() -> None:
         for item in waiting:

@@ -112,7 +112,7 @@ class Closer:
         while (record := await read_record(self.client, self.step)) is None:
             wait.remind(self._missing() if uploaded.done() else f"its upload for step {self.step}")
             if uploaded.done():
-                uploaded.result()
+                uploaded.result()  # raises the error of the upload
                 await asyncio.sleep(self.timing.pause(now() - since))
             else:
                 await asyncio.wait([uploaded], timeout=max(5.0, self.timing.pause(wait.waited)))
@@ -248,8 +248,9 @@ class Closer:
             piece.release()
 
         await each(read, self.pieces, min(DOWNLOADS, len(self.pieces)))
+        # In one order, whichever download came first.
         norm = math.sqrt(sum(squares[number] for number in sorted(squares)))
-        if not norm < 1e100:
+        if not norm < 1e100:  # also NaN; Offer.parse has the same limit
             return replace(offer, problem=log.NOT_FINITE)
         self.messages[offer.site, offer.step] = messages
         return replace(offer, norm=norm)
@@ -304,6 +305,7 @@ class Closer:
             offer.done for offer in on_time if offer.problem != log.DAMAGED or offer.site == self.own.site
         )
         due = last or (rounds >= closing.SNAPSHOT_ROUNDS and nbytes >= layout.snapshot_bytes)
+        # The snapshot is left to the site with the fastest upload.
         writer = max(present or [self.own], key=lambda offer: offer.upload)
         return Record(
             step=self.step,

@@ -70,6 +70,7 @@ class Timing:
 @lru_cache(maxsize=4)
 def order(step: int, numbers: frozenset[int]) -> dict[int, int]:
     """Return the place of each site in a round, from 0. All sites compute the same, and it changes with the step."""
+    # A hash gives all sites one order, whatever their seeds and versions.
     ordered = sorted(numbers, key=lambda number: hashlib.sha256(b"%d/%d" % (step, number)).digest())
     return {number: place for place, number in enumerate(ordered)}
 

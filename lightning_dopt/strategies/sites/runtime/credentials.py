@@ -1,4 +1,4 @@
-"""What ``obstore`` needs to open a bucket, from ``store_options``, the environment and the files of AWS profiles."""
+"""The settings with which ``obstore`` opens a bucket, from ``store_options``, the environment and the files of AWS profiles."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OPTIONS_HELP = 'for a bucket, as in SiteStrategy: JSON such as {"endpoint": "htt
 _TTL = timedelta(minutes=6)
 """obstore asks again five minutes before keys expire, so each minute. boto3 knows when they must be refreshed."""
 _KEYS = ("access_key_id", "skip_signature", "web_identity_token_file", "container_credentials")
-"""How the options and variables begin with which obstore needs no profile."""
+"""Prefixes of the options and variables with which obstore needs no profile."""
 _ENDPOINTS = ("endpoint", "endpoint_url", "endpoint_url_s3", "storage_endpoint", "base_url")
 
 
@@ -32,7 +32,7 @@ def parse_options(text: str | None) -> dict[str, Any]:
     """Return the options of ``--store_options``.
 
     Raises:
-        ValueError: it is no JSON object. The text is not repeated, since it may hold keys.
+        ValueError: the text is no JSON object. The error does not repeat it, since it may hold keys.
     """
     try:
         options = json.loads(text or "{}")
@@ -78,7 +78,7 @@ def _is_of_client(name: str) -> bool:
 
 
 def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[str, Any]) -> None:
-    """Without any profile, obstore asks the cloud's metadata service, unless that is turned off."""
+    """Add the keys of an AWS profile. Without any, obstore asks the cloud's metadata service, unless that is turned off."""
     files = given.get("shared_credentials_file", "~/.aws/credentials"), given.get("config_file", "~/.aws/config")
     keys, config = (Path(file).expanduser().is_file() for file in files)
     named = profile or given.get("profile")
@@ -99,7 +99,7 @@ def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[s
     try:
         core = botocore.session.Session(profile=profile)
         fetch = Boto3CredentialProvider(boto3.Session(botocore_session=core), ttl=_TTL)
-        fetch()
+        fetch()  # fails now, with the name of the profile
         stored = core.get_scoped_config()
     except Exception as error:  # botocore has many kinds, such as for an expired SSO session
         raise ValueError(f"{url}: the AWS profile {named or 'default'!r} gives no keys: {error}") from error

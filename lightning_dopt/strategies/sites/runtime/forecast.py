@@ -40,7 +40,7 @@ class StoreLink:
 
 @dataclass
 class StoreForecast:
-    """What a run costs. Bytes and requests are those of all sites together."""
+    """The costs of a run. Bytes and requests are those of all sites together."""
 
     seconds: float = 0.0
     stall_s: float = 0.0

@@ -35,7 +35,7 @@ class Heartbeats:
 
     Args:
         client: Store client of this site.
-        site: Its name in keys.
+        site: The site's name in keys.
     """
 
     def __init__(self, client: Client, site: str) -> None:
@@ -44,7 +44,7 @@ class Heartbeats:
         self._own: set[str] = set()
         self._last: dict[int, Heartbeat] = {}
         self._delays: deque[float] = deque([0.0], maxlen=64)
-        """By how much its own heartbeats were late, on a full link or a busy host."""
+        """Seconds by which this site's heartbeats were late, on a full link or a busy host."""
         self._listings = 0
 
     async def beat(self, step: Callable[[], int], interval: Callable[[], float], wanted: Callable[[], bool]) -> None:
@@ -58,7 +58,7 @@ class Heartbeats:
                 await self.client.write(f"{ALIVE}/{name}", b"")
                 self._delays.append(now() - due)
                 await self.look()
-                await self.withdraw(keep=name)
+                await self.withdraw(keep=name)  # after the write, so that a listing always finds one
             else:
                 self._last.clear()
                 await self.withdraw()
@@ -87,7 +87,7 @@ class Heartbeats:
         self._last = {number: last for number, last in self._last.items() if number in listed}
         self._names = set(names)
         self._listings += 1
-        return new if self._listings > 1 else []
+        return new if self._listings > 1 else []  # the first listing cannot tell new from old
 
     def overdue(self, at: float) -> set[int]:
         """Return the sites that are silent at a time, as far as the listings have shown.

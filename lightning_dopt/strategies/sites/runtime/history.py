@@ -53,6 +53,7 @@ class History:
             parts = len(await client.names(at("parts", member.start)))
             if member.decides and parts == progress:
                 break
+            # Jitter keeps waiting sites from all taking over at once.
             progress, seconds = parts, CREATOR_SECONDS * (1.0 + client.jitter.random())
             first = await polled(client, lambda: read_record(client, member.start), "the first snapshot", seconds)
         if first is None:
@@ -70,7 +71,7 @@ class History:
         member = self.member
 
         async def show_life() -> None:
-            """On a slow link a part takes longer than the others wait."""
+            """Write signs of life: on a slow link, one part takes longer to upload than the other sites wait."""
             for number in count():
                 await asyncio.sleep(CREATOR_SECONDS / 2)
                 await self.client.write(at("parts", member.start, member.site, f"alive.{number}"), b"")

@@ -71,11 +71,11 @@ class Entry:
 
     @property
     def decides(self) -> bool:
-        """Whether it may write the objects that all sites must agree on."""
+        """Whether this site may write the objects that all sites must agree on."""
         return self.options.closer in (None, self.options.name)
 
     async def decide(self, key: str, content: bytes) -> bytes:
-        """Propose such an object, and return the one that counts. A named closer is its only writer."""
+        """Propose an object that all sites must agree on, and return the one that counts. A named closer is its only writer."""
         if self.options.closer is None:
             return await self.client.decide(key, content)
         return await self.client.read_whole(key, expected=True) or await self.client.decide(key, content, alone=True)
@@ -94,7 +94,7 @@ async def enter(
     Args:
         store: Store of the run.
         options: Options of this site.
-        plan: It has passed ``check_plan``.
+        plan: A plan that has passed ``check_plan``.
         warn: Called with a line.
         token: Eight hexadecimal digits for this start; ``None`` draws them.
         say: Called with a line of information.
@@ -216,7 +216,7 @@ async def _probe(client: Client, token: str) -> None:
 
 
 async def _refuse_foreign_files(client: Client) -> None:
-    """Old objects are deleted by their names, and records of another run would be taken for this one's."""
+    """Refuse a store with foreign files: old objects are deleted by name, and foreign records would be taken for this run's."""
     for folder in ("rounds", "snapshots", "parts", "means", "offers", "data"):
         if await client.names(folder) and await client.read_whole(RUN) is None:
             raise ValueError(f"{client.store.url} has files in {folder}/, but no run; take an empty folder or path")
@@ -226,6 +226,7 @@ async def _claim_number(client: Client, options: Options) -> int:
     """Return the number of this site's name, which gives its seeds and its share. A new name claims a free one."""
     name, own = options.name, to_json(options.name)
     if options.closer is not None:
+        # On such a store no number can be claimed, so it follows from the name.
         number = int(name) % 2**31 if name.isdecimal() else zlib.crc32(own) >> 1
         await client.write(f"sites/{number}", own)
         return number

@@ -42,7 +42,7 @@ def check_plan(plan: Plan) -> None:
     """Check that sites can follow a plan.
 
     Raises:
-        ValueError: they cannot; the message names an alternative.
+        ValueError: sites cannot follow the plan; the message names an alternative.
     """
     check_elastic(plan, OWNER, robust=True)
     if plan.state_dtype != "float32":
@@ -129,11 +129,11 @@ class Fragment:
     """The tensors of one sync as one vector, in the order of the engine's lane.
 
     Args:
-        sync: How they are sent.
+        sync: The sync that sends the tensors.
         shapes: Shapes of the tensors, by name.
         dtype: Data type of anchors and messages.
         seed: Seed of random codecs.
-        wide: Whether it takes float64 instead if it has variances, which float32 loses next to the square of a large mean.
+        wide: Whether a fragment with variances takes float64, since float32 loses them next to the square of a large mean.
     """
 
     def __init__(self, sync: Sync, shapes: Shapes, dtype: torch.dtype, seed: int, wide: bool = False) -> None:
@@ -146,6 +146,7 @@ class Fragment:
         """The kind of this site's inner optimizers."""
         self.fields: list[Field] = []
         self.numel = 0
+        # As FlatTensors orders them, so that codecs give the engine's values.
         for name in sorted(shapes, key=lambda name: math.prod(shapes[name]) % 16 != 0):
             self.fields.append(Field(name, self.numel, torch.Size(shapes[name])))
             self.numel += self.fields[-1].numel
@@ -156,7 +157,7 @@ class Fragment:
             self.dtype = torch.float64
 
     def cut(self, first: int, elements: int | None) -> None:
-        """Cut it into pieces, numbered from ``first``; ``elements`` sets their size."""
+        """Cut the fragment into pieces, numbered from ``first``; ``elements`` sets their size."""
         compressor, memory = as_compressor(self.sync.codec)
         size = elements or self._piece_size(compressor)
         parts = compressor.parts([field.shape for field in self.fields])
@@ -207,7 +208,7 @@ class Layout:
     """The fragments of a model under a plan, and the steps of their rounds.
 
     Args:
-        plan: It has passed :func:`check_plan`.
+        plan: A plan that has passed :func:`check_plan`.
         parameters: Shapes of the trained parameters, by name.
         buffers: Shapes of the buffers that are averaged, in the rounds of the first sync.
         dtype: Data type of anchors and messages.

@@ -120,10 +120,11 @@ class Offer:
         """Read an offer, which a faulty site may have written.
 
         Raises:
-            DamagedError: it is none, or not that of this site and step.
+            DamagedError: the content is no offer, or not that of this site and step.
         """
         try:
             given = json.loads(content)
+            # Only the closer gives weights.
             offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0})
             counts = (offer.reached, offer.steps)
             sizes = (*counts, offer.samples, offer.norm, offer.step_seconds, offer.upload, offer.dropped)
@@ -186,7 +187,7 @@ class Record:
 
     @property
     def is_written(self) -> bool:
-        """Whether it counts written weights. Their mean replaces the anchors, and the outer optimizer starts again."""
+        """Whether the round counts written weights. Their mean replaces the anchors, and the outer optimizer starts again."""
         return any(offer.written for offer in self.counted)
 
     @cached_property
@@ -200,7 +201,7 @@ class Record:
         return {offer.site: offer for offer in self.offers if offer.step == self.step}
 
     def encode(self) -> bytes:
-        """Return the content of its object."""
+        """Return the content of the record's object in the store."""
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
 

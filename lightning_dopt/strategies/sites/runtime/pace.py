@@ -35,15 +35,15 @@ class Pace:
         self.history, self.heartbeats, self.tasks, self.step = history, heartbeats, tasks, step
         self.member, self.client = history.member, history.client
         self.upload_rate = 0.0
-        """Bytes per second of its last upload."""
+        """Bytes per second of this site's last upload."""
         self.offered = -1
-        """The step of its last offer that is in the store."""
+        """The step of this site's last offer that is in the store."""
         self._seconds: deque[float] = deque(maxlen=min(max(self.member.layout.period, 5), 100))
         self._stride = 1.0
         self._watch: asyncio.Future[None] | None = None
         self._search: asyncio.Future[None] | None = None
         self._lag = 0
-        """Steps that the others were found ahead in this round, and that it has not skipped yet."""
+        """Steps that the others were found ahead in this round, and that this site has not skipped yet."""
 
     def stepped(self, seconds: float) -> None:
         """Note the time of an optimizer step."""
@@ -51,12 +51,12 @@ class Pace:
 
     @property
     def has_stepped(self) -> bool:
-        """Whether it has taken a step since it joined."""
+        """Whether this site has taken a step since it joined."""
         return bool(self._seconds)
 
     @property
     def step_seconds(self) -> float:
-        """The usual time of its steps; 0 before the first."""
+        """The median time of this site's steps; 0 before the first."""
         return median(self._seconds.copy()) if self._seconds else 0.0  # training appends in another thread
 
     def timing(self) -> Timing:
@@ -89,7 +89,7 @@ class Pace:
         return lag + max(left - 1 - math.ceil((takes - 1) * self._stride - 1e-9), 0)
 
     def compare(self, own: Offer | None) -> None:
-        """Compare its speed with that of the last record, which has its ``own`` offer if that was on time."""
+        """Compare this site's speed with that of the last record, which has the site's ``own`` offer if that was on time."""
         fastest = self.history.head.step_seconds
         seconds = own.step_seconds if own is not None else self.step_seconds  # best measured in the same round
         ratio = seconds / fastest if fastest else 1.0
@@ -99,8 +99,8 @@ class Pace:
         """Look out for the end of the next round during training, in case this site is behind the others.
 
         Args:
-            joins: Whether it begins within a round. It then looks for the offers of the others, who need not wait for it.
-            late: Whether it was late for the last round. Then, and if it joins, it skips to the step of the others.
+            joins: Whether this site begins within a round. It then looks for the offers of the others, who need not wait for it.
+            late: Whether this site was late for the last round. Then, and if it joins, it skips to the step of the others.
         """
         if not self.member.options.pace:
             return
@@ -110,7 +110,7 @@ class Pace:
 
     def heartbeats_wanted(self) -> bool:
         """Return whether sites write heartbeats now. Files of a synchronized folder appear too irregularly."""
-        # No record has counted them yet.
+        # Before a record has counted the sites, only this site's own number tells how many there are.
         may_be_many = not self.history.head.offers and self.member.number >= BEATING_SITES
         return self.member.options.closer is None and self.timing().beats and not may_be_many
 

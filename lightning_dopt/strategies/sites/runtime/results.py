@@ -26,8 +26,8 @@ class Result:
     Args:
         member: This site.
         record: Record of the round.
-        messages: Those that this site has already; each piece is freed once it is combined.
-        reads_only: Whether it computes missing means at once and for itself, as an export does.
+        messages: The messages that this site has already; each piece is freed once it is combined.
+        reads_only: Whether this site computes missing means at once and for itself, as an export does.
     """
 
     def __init__(self, member: Member, record: Record, messages: Messages, reads_only: bool = False) -> None:

@@ -24,20 +24,21 @@ class Sender:
 
     Args:
         pace: Pace of this site, with its history and its tasks.
-        standing: Is told of each offer.
+        standing: This site's standing, which is told of each offer.
     """
 
     def __init__(self, pace: Pace, standing: Standing) -> None:
         self.pace, self.standing, self.history = pace, standing, pace.history
         self.member, self.client = pace.member, pace.client
         self.payload = 0
-        """Bytes of the messages that it has encoded."""
+        """Bytes of the messages that this site has encoded."""
         self._upload: asyncio.Future[None] | None = None
 
     async def round(self, offer: Offer, live: dict[Fragment, Tensor]) -> tuple[Record, Result | None]:
         """Upload, wait for the record, and download its result; training may continue meanwhile. Empties ``live``."""
         client, messages = self.client, Messages()
         record = await read_record(client, offer.step)
+        # A late offer counts only in the next round of its fragment.
         too_old = record is not None and await read_record(client, offer.step + self.member.layout.period) is not None
         busy = self._upload is not None and not self._upload.done()  # a second upload would make both too late
         if offer.samples and (too_old or busy):
@@ -74,7 +75,7 @@ class Sender:
             pieces, square = anchor.encode(flat, offer, self.member.number)
             messages |= pieces
             total += square
-        if not total < 1e200:
+        if not total < 1e200:  # also NaN; Offer.parse refuses norms from 1e100 on
             return replace(offer, problem=log.NOT_FINITE), {}
         return replace(offer, norm=math.sqrt(total)), messages
 
@@ -97,7 +98,7 @@ class Sender:
                 messages.pop((offer.site, offer.step), None)
 
         began = now()
-        await each(upload, keys, min(snapshots.UPLOADS, len(pieces)))
+        await each(upload, keys, min(snapshots.UPLOADS, len(pieces)))  # before the offer, which says that they exist
         if pieces:
             self.pace.upload_rate = sum(map(len, pieces.values())) / max(now() - began, 1e-6)
         content = to_json(replace(offer, upload=self.pace.upload_rate).plain())

@@ -75,11 +75,11 @@ class Site:
     Between these calls its event loop must run, for uploads and downloads.
 
     Args:
-        entry: From :func:`~.joining.enter`.
+        entry: The result of :func:`~.joining.enter`.
         layout: Layout of the model.
         weights: The live tensors.
         end: The run's step at which this site ends.
-        estimate: The steps that its loop will take otherwise. It becomes the end once the site has skipped steps.
+        estimate: The steps that the training loop will take otherwise. It becomes the end once the site has skipped steps.
     """
 
     member: Member
@@ -96,7 +96,7 @@ class Site:
         self.entry, self.layout, self.weights, self.end = entry, layout, weights, end
         self.client, self.options = entry.client, entry.options
         self.joined = self.created = False
-        """Whether it has the run's anchors, and whether it has brought the model into the run."""
+        """Whether this site has the run's anchors, and whether it has brought the model into the run."""
         self.spoiled = False
         """Whether the last sync has found weights that are not finite, and replaced them."""
         self.standing = Standing(layout.period, self.client.warn)
@@ -112,7 +112,7 @@ class Site:
         """The record that had stopped the run, if that was undone."""
         self._flushed: tuple[int, int] | None = None
         self.skipped = 0
-        """Steps of the run that it has not taken."""
+        """Steps of the run that this site has not taken."""
 
     # ------------------------------------------------------------------ start
 
@@ -128,7 +128,7 @@ class Site:
 
         Args:
             frozen: Hash of the weights that are not trained.
-            start: The step of the checkpoint that it resumes from; a new run begins there.
+            start: The step of the checkpoint that this site resumes from; a new run begins there.
             own: From :meth:`state_dict`. If the run has not moved since, the site continues exactly where it was.
             more: Entries for the description of the model, such as ``facts``.
             pretrained: See :attr:`History.pretrained`.
@@ -142,7 +142,7 @@ class Site:
         entry, end = self.entry, self.last_step
         about = {"frozen": frozen, "start": start, "end": end, "creator": entry.token, **(more or {})}
         model = await joining.model_of_run(entry, self.layout.describe() | about)
-        self.layout = self.layout.as_in(model)
+        self.layout = self.layout.as_in(model)  # a run of an earlier release keeps its own layout
         self.work = {fragment: Work() for fragment in self.layout.fragments}
         joining.check_model(self.client, model, self.layout.describe() | about)
         self.created = model["creator"] == entry.token
@@ -217,7 +217,7 @@ class Site:
         return {n: t for f, anchor in self.history.anchors.items() for n, t in f.tensors(anchor.values).items()}
 
     async def state_dict(self, copies: bool = True, copies_live: bool = False) -> dict[str, Any] | None:
-        """Return what only this site knows; ``None`` while a round is pending, which moves the run anyway.
+        """Return the state that only this site has; ``None`` while a round is pending, which moves the run anyway.
 
         Without ``copies`` its tensors change with the next step, except for the live ones with ``copies_live``.
         """
@@ -273,6 +273,7 @@ class Site:
 
     def _jump_to(self, step: int) -> None:
         if step > self.step:
+            # The loop counts its own batches, and would train past the run's end.
             self.end = min(self.end, self.estimate)
             step = max(self.step, int(min(step, self.end)))
             self.skipped, self.step = self.skipped + step - self.step, step
@@ -333,6 +334,7 @@ class Site:
         if self._left or not self.joined or self.head.last:
             return
         self._left = True
+        # A pending round has this site's offer, so the next one would expect it.
         steps = [self.history.next_step] + ([self.layout.after(self._pending.step)] if self._pending else [])
         for step in steps:
             await self.client.write(at("offers", step, self.member.site + log.LEFT), b"{}")

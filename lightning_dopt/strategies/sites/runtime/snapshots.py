@@ -27,7 +27,7 @@ class Blob:
     """Bytes of any length on their way to or from the store. Large ones pass through a temporary file.
 
     Args:
-        size: How many it will hold, at most.
+        size: The most bytes that the blob will hold.
         warn: Called with a line if the folder for temporary files has no room for them.
     """
 
@@ -45,7 +45,7 @@ class Blob:
 
     @classmethod
     def of(cls, chunks: Iterable[bytes | memoryview], warn: Callable[[str], None]) -> Blob:
-        """Return one with a copy of these bytes."""
+        """Return a blob with a copy of these bytes."""
         chunks = list(chunks)
         blob = cls(sum(map(len, chunks)), warn)
         blob.file.writelines(chunks)
@@ -74,7 +74,7 @@ async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[B
 
     async def write(key: str) -> None:
         number, start = parts[key]
-        blobs[number].file.seek(start)
+        blobs[number].file.seek(start)  # no await before the read: uploads share the file
         lengths[key] = await client.write(key, blobs[number].file.read(LARGEST))
         count(lengths[key])
 
@@ -149,14 +149,14 @@ async def load(
 async def write_constants(client: Client, site: str, content: bytes) -> None:
     """Write what an exported model needs besides the anchors."""
     blob = await asyncio.to_thread(Blob.of, [content], client.warn)
-    del content
+    del content  # the blob has a copy, and the upload takes long
     await write_blobs(client, f"{CONSTANTS}/{site}", f"constant-parts/{site}", [blob])
 
 
 async def read_constants(client: Client) -> Any:
     """Return what :func:`write_constants` has written; ``None`` if no site has completed that."""
     for site in filter(SITE.fullmatch, await client.names(CONSTANTS)):
-        with suppress(DamagedError):
+        with suppress(DamagedError):  # another site may have stored them whole
             async with downloaded(client, f"{CONSTANTS}/{site}") as (file,):
                 assert file is not None
                 file.seek(0)

@@ -1,4 +1,4 @@
-"""What has become of a site's offers, and the warnings that follow from it."""
+"""Follows the fate of a site's offers, and warns when they are not counted."""
 
 from __future__ import annotations
 
@@ -86,6 +86,7 @@ class Standing:
     def drop(self, samples: float, late: bool = True) -> None:
         """Count training that no record includes."""
         self.missed, self.dropped, self._in_a_row = self.missed + 1, self.dropped + samples, self._in_a_row + 1
+        # After 3, 6, 12, ... misses.
         if self._in_a_row >= MISSES and (self._in_a_row // MISSES).bit_count() == 1 and not self._in_a_row % MISSES:
             advice = "its uploads come too late; the run needs a longer grace or smaller messages"
             self.warn(

@@ -21,7 +21,7 @@ def stored_plan(stored: Any) -> Plan | None:
 
 
 def _rebuilt(stored: Any) -> Any:
-    """Only components are created, and only those that have been imported."""
+    """Rebuild a stored value. Only components that are imported already are created: the store must not choose code to run."""
     if isinstance(stored, list):
         return [_rebuilt(entry) for entry in stored]
     if not isinstance(stored, dict):

@@ -67,7 +67,7 @@ def check_url(url: object, owner: str) -> str:
     """Return the address of a store as text.
 
     Raises:
-        ValueError: it is neither a path nor the address of a bucket.
+        ValueError: ``url`` is neither a path nor the address of a bucket.
     """
     text = os.fspath(url) if isinstance(url, str | os.PathLike) else ""
     scheme, found, rest = text.partition("://")
@@ -150,7 +150,7 @@ class FolderStore(Store):
 
     def _link(self, aside: Path, path: Path) -> bool:
         try:
-            os.link(aside, path)
+            os.link(aside, path)  # unlike a rename, a link fails if the name exists
         except FileExistsError:
             return False
         except OSError as error:
@@ -181,7 +181,7 @@ class FolderStore(Store):
             for key in keys:
                 (self.root / key).unlink(missing_ok=True)
         folders = {folder for key in keys for folder in Path(key).parents if folder.parts}
-        for folder in sorted(folders, reverse=True):
+        for folder in sorted(folders, reverse=True):  # inner ones first
             with contextlib.suppress(OSError):  # not empty
                 (self.root / folder).rmdir()
 
@@ -205,7 +205,7 @@ class BucketStore(Store):
 
     Raises:
         ImportError: ``obstore`` is not installed.
-        ValueError: it does not accept the address or an option.
+        ValueError: ``obstore`` does not accept the address or an option.
         RuntimeError: this process is a fork of one that has used a bucket.
     """
 
@@ -232,6 +232,7 @@ class BucketStore(Store):
         reading = {"timeout": timedelta(hours=1), "read_timeout": timedelta(minutes=1)}
         writing = {"timeout": timedelta(minutes=10)}
         make: Any = from_url
+        # No retries here: Client repeats requests itself.
         common = {"config": found.config, "credential_provider": found.provider, "retry_config": {"max_retries": 0}}
         try:
             self._reader, self._writer = (
