@@ -107,7 +107,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         """See :meth:`ReplicaStrategy.set_world_ranks`; also refuses graphs that pairs cannot use."""
         super().set_world_ranks()
         n = self.num_nodes * self.num_processes
-        Matchings(self.topology, n)
+        Matchings(self.topology, n)  # made only to refuse the graph now, like the two below
         if self.momentum == "acid" and n > 1:
             Acid.of(self.topology, n)
         if self.momentum == "dadao" and n > 1:

@@ -45,7 +45,7 @@ class AnchorModel(ConsensusModel):
         if self.shown and self._shows_anchors:
             self.engine.flat.reclaim()
             if self._weights() != self._shown and self._holds_anchors():
-                self._shown = self._weights()
+                self._shown = self._weights()  # so that hide() does not take the rounding for a write
         return super().hide()
 
     def _holds_anchors(self) -> bool:
@@ -97,7 +97,7 @@ class BetweenBatches(Callback):
             with self.changing():
                 rounds.after_step()
         self.ticked = engine.step
-        # It has missed steps, and the others have finished.
+        # This worker has missed steps, and the others have finished.
         if engine.step >= self.total and trainer.global_step < engine.step:
             trainer.should_stop = True
         members = float(rounds.world.size)

@@ -43,7 +43,7 @@ from lightning_dopt.strategies.resume.rank_store import warns_on_error
 from lightning_dopt.strategies.resume.rng import rng_state
 
 WORKER, WORKERS, LIGHTHOUSE, HOST = "DOPT_WORKER", "DOPT_WORKERS", "TORCHFT_LIGHTHOUSE", "DOPT_HOST"
-"""What ``dopt workers`` tells each worker in its environment."""
+"""The environment variables that ``dopt workers`` sets for each worker."""
 NAP = 0.2
 """Seconds between two attempts to start with all workers."""
 
@@ -71,7 +71,7 @@ class ElasticStrategy(ReplicaStrategy):
         worker: Number of this worker, from 0; ``None`` reads ``DOPT_WORKER``. Chooses its share of the data.
         lighthouse: Address of torchft's lighthouse; ``None`` reads ``TORCHFT_LIGHTHOUSE``.
         min_workers: Members that a round needs to succeed.
-        on_missed_round: What happens to a worker's change if a round fails or the worker is late: ``"keep"`` adds it to the next
+        on_missed_round: The fate of a worker's change if a round fails or the worker is late: ``"keep"`` adds it to the next
             round, ``"restore"`` returns to the anchor, as torchft does.
         joiner_optimizer: Inner optimizer state of a worker that joins: a member's (``"peer"``), or none (``"fresh"``).
         start_timeout: How long the start waits for all ``workers``; then the present ones start.
@@ -231,7 +231,7 @@ class ElasticStrategy(ReplicaStrategy):
             super().setup(trainer)
             return
         self._restore = self._received = None
-        self.engine = None
+        self.engine = None  # tells _state() that training has not begun
         self._facts = shared_facts(trainer)
         super().setup(trainer)
         assert isinstance(self.engine, ElasticEngine)
@@ -284,7 +284,7 @@ class ElasticStrategy(ReplicaStrategy):
         """Whether training starts with the present members; the same on all of them."""
         world = self._elastic
         try:
-            late = any(row[0] for row in world.gather_numbers([int(late)]))
+            late = any(row[0] for row in world.gather_numbers([int(late)]))  # deadlines differ, so members agree on it
         except SyncError:  # one has failed; the others try again
             return world.commit(False)
         return (world.size >= self.workers or late) and world.commit(True)
@@ -300,7 +300,7 @@ class ElasticStrategy(ReplicaStrategy):
         checkpoint = _private.with_weights(checkpoint, copied(module.state_dict()))
         if self.joiner_optimizer == "fresh":
             checkpoint["optimizer_states"] = [{**s, "state": {}} for s in checkpoint["optimizer_states"]]
-        own["resume"]["rng"] = rng_state()
+        own["resume"]["rng"] = rng_state()  # keeps this worker's random numbers, not the member's
         self._checkpoints.resume.load_state(own["resume"], checkpoint)
         self._restore = checkpoint
         _private.resume_from(trainer, checkpoint)
@@ -363,7 +363,7 @@ class ElasticStrategy(ReplicaStrategy):
             self.look_for_writes()
 
     def _warn_at_start(self) -> None:
-        """Others may join at any time."""
+        """Give no warning of a run with one rank: other workers may join at any time."""
         assert self.driver is not None
         self.driver.never_warn()
 
@@ -391,7 +391,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     def own_checkpoint(self) -> dict[str, Any]:
         """See :class:`ReplicaStrategy`."""
-        self.rounds.wait()
+        self.rounds.wait()  # a failure must abandon the round, not the save
         return super().own_checkpoint()
 
     def finish_training(self) -> None:

@@ -52,11 +52,8 @@ def links_of(options: PipelineOptions) -> list[Link]:
 def check_options(options: PipelineOptions) -> None:
     """Refuse options that cannot work with any module or number of processes.
 
-    Args:
-        options: Its options.
-
     Raises:
-        ValueError: one is outside its range, or does not suit another one.
+        ValueError: an option is outside its range, or does not suit another one.
     """
     o = options
     check_choice(NAME, "schedule", o.schedule, get_args(Schedule))
@@ -92,7 +89,7 @@ def check_size(options: PipelineOptions, size: int) -> None:
     """Refuse a number of processes that pipelines cannot share.
 
     Raises:
-        ValueError: ``pipeline_size`` does not divide it.
+        ValueError: ``pipeline_size`` does not divide that number.
     """
     if size % (options.pipeline_size or size):
         raise ValueError(
@@ -104,7 +101,7 @@ def check_split(options: PipelineOptions, program: Program) -> None:
     """Refuse cuts that make another number of stages than the schedule has.
 
     Raises:
-        ValueError: they do.
+        ValueError: the two numbers differ.
     """
     if options.split is not None and len(options.split) + 1 != program.stages:
         raise ValueError(
@@ -134,7 +131,7 @@ def probability_of(options: PipelineOptions) -> float | None:
     """The probability of a new batch that lazy sampling needs; ``None`` without lazy sampling.
 
     Raises:
-        ValueError: the two links have different ones.
+        ValueError: the two links have different probabilities.
     """
     lazy = {link.probability for link in links_of(options) if isinstance(link, Clapping)}
     if len(lazy) > 1:
@@ -146,7 +143,7 @@ def check_samples(links: Sequence[Link], samples: int | str | None) -> None:
     """Refuse links that lack the numbers of samples, and numbers that no link needs.
 
     Raises:
-        ValueError: there is one.
+        ValueError: ``samples`` is missing, or has no use.
     """
     by_sample = any(link.by_sample for link in links)
     if by_sample and samples is None:
@@ -182,7 +179,7 @@ def check_module(module: LightningModule, callbacks: Sequence[Any]) -> None:
     """Refuse a module or a callback that does not work with stages.
 
     Raises:
-        ValueError: it does not.
+        ValueError: the module or a callback does not work with stages.
     """
     if not module.automatic_optimization:
         raise ValueError(f"{NAME}: {type(module).__name__} optimizes by hand, but stages need automatic optimization")
@@ -202,7 +199,7 @@ def check_optimizers(optimizers: Sequence[Optimizer], parameters: Sequence[torch
     """Refuse optimizers that need all parameters on one rank, or hold parameters that the module does not have.
 
     Raises:
-        ValueError: there is one.
+        ValueError: an optimizer does not suit stages.
     """
     known = {id(p) for p in parameters}
     for optimizer in optimizers:

@@ -44,7 +44,7 @@ class LazyBatches:
         return step in self._plan(epoch)[1]
 
     def __len__(self) -> int:
-        return self._plan(0)[2]
+        return self._plan(0)[2]  # the same in every epoch
 
     def __iter__(self) -> Iterator[Any]:
         source, epoch, end = iter(self._loader), self._epoch(), len(self) if self._length() is not None else None

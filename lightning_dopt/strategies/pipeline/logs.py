@@ -28,7 +28,7 @@ class _Kind:
     """The description of a logged number, which is sent once.
 
     Attributes:
-        name: Its name.
+        name: The logged name.
         options: The other arguments of ``log``.
         reduction: How the values of micro-batches are combined.
         dtype: Data type of the tensor that was logged; ``None`` for a number.
@@ -102,7 +102,7 @@ class StepLogs:
                     self._rows.setdefault(_Kind("", (), "max", None, name, False), [0.0, 1.0, 0.0])
 
     def _add(self, kind: _Kind, row: list[float], value: float, weight: float, size: float) -> None:
-        if row[1] != row[1]:  # the first one
+        if row[1] != row[1]:  # NaN marks a row without a value
             row[:] = [value * weight if kind.reduction == "mean" else value, weight, size]
             return
         if kind.reduction == "mean":

@@ -96,7 +96,7 @@ class PipelineRanks(Collectives):
         if self._mesh is not None:
             return
         self._mesh = Mesh(self.timeout, replica=self._pipelines, stage=self.world_size // self._pipelines)
-        self._own_pipeline()
+        self._own_pipeline()  # making a group is collective, so all ranks make both now
         self._same_stages()
         if self._pipelines > 1:
             self.world = ProcessGroupWorld(group=self._mesh.group("replica", self._process_group_backend, "plan"))
@@ -136,6 +136,7 @@ class PipelineRanks(Collectives):
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         """Whether ``decision`` is true on all ranks, or with ``all=False`` on any."""
+        # Not through reduce(), which leaves out the other stages.
         total = torch.tensor(int(decision), device=self.root_device)
         with self._name_failed_rank("decision"):
             dist.all_reduce(total)

@@ -98,7 +98,7 @@ def check_plan(plan: Plan | None, pipelines: int, pipes: int) -> None:
         pipes: Directions of the schedule.
 
     Raises:
-        ValueError: it does not; with the reason.
+        ValueError: the plan does not suit stages; says why.
     """
     if plan is None:
         return
@@ -117,7 +117,7 @@ def refuse_ties(count: int, names: Sequence[str]) -> None:
     """Refuse parameters in several stages if there are several pipelines: a plan would change each copy separately.
 
     Raises:
-        ValueError: there are some.
+        ValueError: a parameter is in several stages.
     """
     if count > 1 and names:
         raise ValueError(

@@ -168,7 +168,7 @@ class StagesOfModule:
     def _share(self, digests: dict[str, int]) -> None:
         """Broadcast those of the tensors with these digests that differ from rank 0's on a rank that has them."""
         assert self._started is not None
-        if len(set(plain.all_gather(hash(tuple(digests.values()))))) == 1:
+        if len(set(plain.all_gather(hash(tuple(digests.values()))))) == 1:  # one number, if all are equal
             return
         first, *others = plain.all_gather(digests)
         tensors = dict(tensors_of(self.module))

@@ -54,7 +54,7 @@ class StagedStep:
 
     Args:
         module: The module.
-        options: Those of the strategy.
+        options: The options of the strategy.
         parts: The module's tensors by rank.
         timeout: How long a rank waits for others to call the network.
         fitting: Whether the module is trained, not only evaluated.
@@ -130,7 +130,7 @@ class StagedStep:
         if self._first:
             self._try_first_half(batch)
         own = self.parts.own
-        held = take_gradients(own)
+        held = take_gradients(own)  # Lightning's backward adds the new ones, scaled for accumulation
         self.logs.begin(batch)
         self.shares.begin(batch)
         began, waited = time.perf_counter(), self.pipeline.ledger.stall_s
@@ -167,6 +167,7 @@ class StagedStep:
                 if not self._first:
                     raise refusal from None
                 self._refusal = refusal
+        # The step must finish, since other ranks wait for gradients.
         return zero_of(next(leaf for leaf in tree_leaves(output) if isinstance(leaf, Tensor)))
 
     def _raise_together(self) -> None:
@@ -213,7 +214,7 @@ class StagedStep:
         """Refuse batches that differ between the ranks of the pipeline. Collective.
 
         Raises:
-            ValueError: they do.
+            ValueError: the batches differ.
         """
         sums = [int(digest(as_bytes(t.detach()), 0)) for t in tensors(batch)]
         found = plain.all_gather(sums, self.pipeline.p2p.group)

@@ -305,6 +305,7 @@ class PipelineStrategy(PipelineEvaluation):
         self._checkpoints.restore()
         if self.probability is not None:
             checks.warn_of_repeats(module, trainer.accumulate_grad_batches, self.probability)
+        # Stages wait for each other in every step; read a step later, the flag costs no wait.
         syncs_next, late = (lambda: True), True
         if self.replicas is not None:
             replicas = self.replicas

@@ -30,11 +30,11 @@ class Calls:
             group = _private.group_of(unit)
             for owner in dict.fromkeys(owner for owner, _, _ in _private.places_of(group)) if group else ():
                 owner.register_forward_pre_hook(self._before(unit, group))
-                owner.register_forward_hook(self._after, always_call=True)
+                owner.register_forward_hook(self._after, always_call=True)  # also after an error
 
     @classmethod
     def of(cls, module: nn.Module) -> Calls:
-        """Return the one that belongs to a module; several Trainers may use it."""
+        """Return the instance that belongs to a module; several Trainers may use it."""
         if _ATTRIBUTE not in vars(module):
             vars(module)[_ATTRIBUTE] = cls(module)
         return vars(module)[_ATTRIBUTE]

@@ -110,7 +110,7 @@ class ShardedCheckpoints:
         s = self.strategy
         module = s.lightning_module
         assert module is not None
-        s.store.all_load = True
+        s.store.all_load = True  # shards are always loaded by all ranks
         self._own = None
         disks, leader = s.store.writers(), s.local_rank == 0
 

@@ -22,11 +22,11 @@ def read_weights(folder: str, path: str) -> dict[str, Any]:
 
     Args:
         folder: The folder.
-        path: Its name in errors.
+        path: The name of the checkpoint in errors.
 
     Raises:
         FileNotFoundError: a shard is missing.
-        ValueError: one cannot be read.
+        ValueError: a shard cannot be read.
     """
     from torch.distributed.checkpoint.api import CheckpointException
     from torch.distributed.checkpoint.filesystem import FileSystemReader

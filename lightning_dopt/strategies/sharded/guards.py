@@ -20,7 +20,7 @@ from lightning_dopt.strategies.sharded.start import places_of
 _MESHES: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 """The meshes of guarded modules by identity; other sharded tensors behave as torch has it, also on equal meshes."""
 _RUNNING: list[Any] = []
-"""Those of a running Trainer. Then equal ones count, because DTensor's caches give results any mesh that is equal."""
+"""The meshes of a running Trainer. Then equal ones count, because DTensor's caches give results any mesh that is equal."""
 _NEED_WHOLE = {"ModelPruning", "StochasticWeightAveraging", "WeightAveraging"}
 NOT_WHOLE = (
     f"ShardedStrategy: this rank has only shards of the weights here; put code that needs whole ones into {WAY}; if a step uses "
@@ -68,7 +68,7 @@ def explain(error: BaseException) -> None:
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Within the block, such errors become a :class:`ShardError`."""
+    """Within the block, torch's errors for mixed shards and whole tensors become a :class:`ShardError`."""
     try:
         yield
     except RuntimeError as error:
@@ -81,7 +81,7 @@ def refuse_callbacks(callbacks: Sequence[Any]) -> None:
     """Refuse callbacks that copy the module or replace its parameters.
 
     Raises:
-        ValueError: there is one.
+        ValueError: a callback needs the whole model.
     """
     for callback in callbacks:
         if {cls.__name__ for cls in type(callback).__mro__} & _NEED_WHOLE:
@@ -94,7 +94,7 @@ def refuse_sparse_gradients(module: nn.Module) -> None:
     """Refuse embeddings with sparse gradients, which cannot be reduced in shards.
 
     Raises:
-        ValueError: there is one.
+        ValueError: an embedding has sparse gradients.
     """
     for name, part in module.named_modules():
         if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.requires_grad:
@@ -105,7 +105,7 @@ def refuse_sharded_loss(loss: Tensor) -> None:
     """Refuse a loss that was computed from shards.
 
     Raises:
-        ShardError: it was.
+        ShardError: the loss is a sharded tensor.
     """
     if hasattr(loss, "to_local"):
         raise ShardError(
@@ -118,7 +118,7 @@ def wait_or_refuse(what: str, group: Any) -> None:
     """Wait until all ranks of a group do something for which shards must be gathered.
 
     Raises:
-        ShardError: they do not, within a few seconds.
+        ShardError: some ranks have not come within a few seconds.
     """
     try:
         whole.wait_for_all(f"ShardedStrategy: {what}", timedelta(seconds=whole.PATIENCE), group)
@@ -151,6 +151,7 @@ def _mark_shards(module: nn.Module, state: dict[str, Any], prefix: str, metadata
 
 def _marked(shard: Any, name: str) -> Any:
     """Let a sharded tensor refuse the calls with which pickle, numpy and safetensors would write it."""
+    # Weak: the shard's own attribute refers to it.
     refuse, reference = partial(_refuse_writing, name), weakref.ref(shard)
     vars(shard).update(dict.fromkeys(("__reduce_ex__", "data_ptr", "untyped_storage", "storage", "numpy"), refuse))
     shard.__deepcopy__ = lambda memo: _marked(reference().clone(), name)  # type: ignore[union-attr]

@@ -21,7 +21,7 @@ def allow_indexing() -> None:
 
 
 def _write(tensor: Any, key: Any, value: Any) -> bool:
-    """Write through a whole copy. Collective. Returns whether the tensor is one for that."""
+    """Write through a whole copy. Collective. Returns ``False`` for a write that is left to torch."""
     everything = key is Ellipsis or (isinstance(key, slice) and key == slice(None))
     tracked = torch.is_grad_enabled() and tensor.requires_grad
     is_shard = guards.is_guarded(tensor.device_mesh) and not is_replicated(tensor)

@@ -1,4 +1,4 @@
-"""A replica of a sharded model on each node: a strategy's side of them."""
+"""Runs a plan between nodes that each hold a replica of a sharded model."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class NodeReplicas:
     differ, it also holds the rank's own weights and optimizer states.
 
     Args:
-        plan: What nodes exchange.
+        plan: The plan between the nodes.
     """
 
     def __init__(self, plan: Plan) -> None:

@@ -11,7 +11,7 @@ def check_split(owner: str, split: str | None, chunks: int | str, activations: C
     """Check the options that all splits have, and return the compressor of activations.
 
     Raises:
-        ValueError: one that cannot work.
+        ValueError: an option cannot work.
     """
     if split is None:
         if chunks != 1 or activations is not None:
@@ -36,7 +36,7 @@ def refuse_gathering(owner: str, **options: object) -> None:
     """Refuse the options of gathered weights, which a split by tensor does not have.
 
     Raises:
-        ValueError: one is set.
+        ValueError: such an option is set.
     """
     for option, value in options.items():
         if value not in (None, 1, "free"):

@@ -103,7 +103,7 @@ class LateLoads:
 
     @classmethod
     def of(cls, module: nn.Module) -> LateLoads:
-        """Return the one that belongs to a module; several Trainers may use it."""
+        """Return the instance that belongs to a module; several Trainers may use it."""
         if _ATTRIBUTE not in vars(module):
             vars(module)[_ATTRIBUTE] = cls(module)
         return vars(module)[_ATTRIBUTE]
@@ -112,6 +112,7 @@ class LateLoads:
         def take_shard(state: dict[str, Any], prefix: str, *_: Any) -> None:
             value, parameter = state.get(prefix + key), get()
             if isinstance(value, Tensor) and not hasattr(value, "to_local") and value.shape == parameter.shape:
+                # Only rank 0 keeps the whole value, since only it may have to send it.
                 self._loaded[id(parameter)] = digests([value])[0], value if dist.get_rank() == 0 else None
                 state[prefix + key] = shard_of(value, parameter)
 
@@ -146,6 +147,7 @@ class LateLoads:
         self.forget()
         now = self._digests() if self.watches else {}
         changed = [name for name, value in (self._watched or {}).items() if now.get(name, value) != value]
+        # A rank cannot change an empty shard.
         empty = [name for name, p in parameters.items() if not p.to_local().numel()]
         reports = plain.all_gather(({name: digest for name, (digest, _) in loaded.items()}, changed, empty))
         first = reports[0][0]
@@ -198,7 +200,7 @@ class GradientHooks:
             self._kept |= {(name, table): hooks for table in self._TABLES if (hooks := getattr(parameter, table))}
 
     def restore(self, module: nn.Module) -> None:
-        """Give them to the sharded parameters."""
+        """Give the remembered hooks to the sharded parameters."""
         parameters, kept, self._kept = sharded_parameters(module), self._kept, {}
         for (name, table), hooks in kept.items():
             if name not in parameters:

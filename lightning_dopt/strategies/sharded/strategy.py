@@ -424,6 +424,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._count_gathered(self.lightning_module.parameters() if self.lightning_module is not None else ())
         with nullcontext(False) if self._nodes is None else self._nodes.mean() as swapped:
             state = super().lightning_module_state_dict()
+            # Views would show the node's own weights after the block.
             return {key: _cloned(value) for key, value in state.items()} if swapped else state
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Groups of ranks that split one replica by tensor: a strategy's side of them."""
+"""Connects the groups of ranks that split one replica by tensor to the hooks of the strategy."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class TensorGroups:
         """Split the weights of rank 0, unless an earlier Trainer has split the module. Collective.
 
         Raises:
-            ValueError: it cannot be split, or was split in another way.
+            ValueError: the module cannot be split, or was split in another way.
         """
         s, earlier = self.strategy, TensorSplit.of(module)
         if _private.is_compiled(module) or any(hasattr(part, "_orig_mod") for part in module.modules()):
@@ -138,7 +138,7 @@ class TensorGroups:
         """Give the ranks of a group one random state, from which dropout and loaders draw. Collective.
 
         Raises:
-            ValueError: their inputs differ.
+            ValueError: the inputs of the ranks differ.
         """
         s, world = self.strategy, self.split.sums.world
         assert isinstance(world, ProcessGroupWorld)
@@ -150,7 +150,7 @@ class TensorGroups:
         """Within the block, the module computes. Collective.
 
         Args:
-            args: Those of a step of Lightning: the batch and its index. ``None`` in a backward pass.
+            args: The arguments of a step of Lightning: the batch and its index. ``None`` in a backward pass.
         """
         s, split = self.strategy, self.split
         if args is not None:

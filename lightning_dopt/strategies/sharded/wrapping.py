@@ -95,7 +95,7 @@ def refuse_mixed_dtypes(module: nn.Module) -> None:
     """Refuse units with trainable parameters of several dtypes, which ``fully_shard`` cannot reduce in one message.
 
     Raises:
-        ValueError: there is one.
+        ValueError: a unit has several dtypes.
     """
     names = {id(p): name for name, p in module.named_parameters()}
     for group in groups_of(module):

@@ -107,7 +107,7 @@ class AsyncGossip:
         """Local steps taken."""
         self.staleness: Counter[int] = Counter()
         """Histogram: for each number of exchanges since the previous local step, how many local steps had it."""
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # for _states, which training and the background thread both change
         self._index = 0
         self._steps_at_start = 0
         self._started = False
@@ -128,6 +128,7 @@ class AsyncGossip:
             SyncError: a rank failed or timed out.
         """
         size = sum(lane.numel for lane in self.flat.lanes)
+        # The maximum of a negated number gives the minimum.
         mine = torch.tensor([self._index, int(self._started), -int(self._started), size, -size])
         self._collective(lambda: dist.all_reduce(mine, dist.ReduceOp.MAX, group=self._exchange.group))
         index, any_started, all_started, largest, smallest = mine.tolist()
@@ -173,7 +174,7 @@ class AsyncGossip:
             for lane, state, base in zip(self.flat.lanes, self._states, self._bases, strict=True):
                 self.rule.displace(state, (lane.live.to(state.x.dtype) - base).to("cpu"))
                 lane.live.copy_(state.x)
-                base.copy_(lane.live)
+                base.copy_(lane.live)  # from the parameters, so that their rounding does not count as a step
             self.staleness[self._since_step] += 1
             self._since_step = 0
         self.steps += 1
@@ -237,14 +238,14 @@ class AsyncGossip:
         with self._lock:
             for state, message in zip(self._states, self._messages, strict=True):
                 self.rule.drift(state, index / self._per_gradient)
-                message.copy_(self.rule.message(state))
+                message.copy_(self.rule.message(state))  # a copy: training moves the state while the message travels
         return self._messages
 
     @torch.no_grad()
     def _receive(self, received: list[Tensor]) -> None:
         with self._lock:
             for state, sent, other in zip(self._states, self._messages, received, strict=True):
-                self.rule.meet(state, sent.sub_(other))
+                self.rule.meet(state, sent.sub_(other))  # by what was sent, so that both ranks move by opposite amounts
             self._since_step += 1
 
     # ------------------------------------------------------------------ state

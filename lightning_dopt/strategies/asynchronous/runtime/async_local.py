@@ -105,7 +105,7 @@ class AsyncLocal:
         """Whether training is running: between :meth:`start` and :meth:`stop`."""
         self._all = _member(new_group(None, timeout, "gloo"))
         others = [j for j in range(self.size) if j != HUB]
-        pairs = {j: new_group([HUB, j], _NO_TIMEOUT, "gloo") for j in others}
+        pairs = {j: new_group([HUB, j], _NO_TIMEOUT, "gloo") for j in others}  # torch needs all ranks for each group
         self._pairs = {j: _member(g) for j, g in pairs.items() if self.rank in (HUB, j)}
         """Groups of the hub and one worker, by the worker's rank: all groups on the hub, one on a worker."""
         self._threads: list[threading.Thread] = []
@@ -193,7 +193,7 @@ class AsyncLocal:
         """
         self._written = not (self.running and self._overwrote)
         if self._written:
-            self.pack.reset()
+            self.pack.reset()  # the residual belongs to the replaced weights
         return self._written
 
     @torch.no_grad()

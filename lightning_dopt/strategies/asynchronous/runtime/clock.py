@@ -58,7 +58,7 @@ class EventClock:
         self._at(time_of(k), fire)
 
     def _at(self, time: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self._queue, (time, self._planned, action))
+        heapq.heappush(self._queue, (time, self._planned, action))  # the count breaks ties; actions cannot be compared
         self._planned += 1
 
     def run(self, seconds: float) -> None:

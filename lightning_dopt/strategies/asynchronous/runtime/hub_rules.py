@@ -151,7 +151,7 @@ class HubWeights(Part, ABC):
         """Check that the rule supports ``n`` workers.
 
         Raises:
-            ValueError: it does not.
+            ValueError: the rule does not support that number.
         """
 
 

@@ -111,7 +111,7 @@ class HubSimulation:
         kills = self._kills[rank]
 
         def end() -> None:
-            if kills == self._kills[rank]:
+            if kills == self._kills[rank]:  # the clock cannot cancel the event of a killed worker
                 self._finish_phase(rank, reference, version, steps, duration)
 
         self.clock.after(down + duration, end)
@@ -148,6 +148,7 @@ class HubSimulation:
             self._step()
         elif delay is not None:
             stepped = self._stepped
+            # Void if the hub steps earlier.
             self.clock.after(delay, lambda: self._step() if self._stepped == stepped else None)
 
     def _step(self) -> None:

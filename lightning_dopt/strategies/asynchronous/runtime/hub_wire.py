@@ -114,7 +114,7 @@ def serve(desk: RealTimeHub, worker: int, group: dist.ProcessGroup, pack: PushCo
     try:
         while not last:
             push, last = _receive_push(desk, worker, group, pack, pushes)
-            pushes += push is not None
+            pushes += push is not None  # counted as the worker does, for the same seed
             _send_answer(desk.hand_in(worker, push, last), worker, group, ledger)
     except SyncError:
         failed = torch.tensor([_FAILED, desk.culprit, 0, 0])

@@ -79,7 +79,7 @@ class MailboxSimulation(AsyncSimulation):
             node.x.add_(model, alpha=row[j])
 
     def _send(self, node: VirtualNode) -> None:
-        message = node.x.clone()
+        message = node.x.clone()  # mailboxes keep it while x moves on
         for j in self.receivers[node.rank]:
             if self.link_seconds == 0:
                 self._receive(j, node.rank, message)

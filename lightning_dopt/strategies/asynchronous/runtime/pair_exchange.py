@@ -204,7 +204,7 @@ class PairExchange:
         with self._changed:
             if kind == _REQUEST:
                 self._requests[source] = value
-                self._limit = max(self._limit, value + 1)
+                self._limit = max(self._limit, value + 1)  # a partner's request allows all exchanges up to it
             elif kind == _STOP:
                 self._finals[source] = value
             elif kind == _END:

@@ -62,7 +62,7 @@ class RealTimeHub:
             self._waiting.clear()
             self._leaving.clear()
             self._open = True
-            self._openings += 1
+            self._openings += 1  # ends the clock of an earlier opening
         if self.hub.rule.when.period is not None:
             threading.Thread(target=self._tick, args=(self._openings,), name="hub clock", daemon=True).start()
 
@@ -167,7 +167,7 @@ class RealTimeHub:
 
     def _step_unless_done(self, stepped: int) -> None:
         with self._changed:
-            if self._stepped == stepped and self._open:
+            if self._stepped == stepped and self._open:  # timers are not cancelled, and may be out of date
                 self._step()
 
     def _tick(self, opening: int) -> None:

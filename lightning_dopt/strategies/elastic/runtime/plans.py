@@ -25,7 +25,7 @@ def check_elastic(plan: Plan, owner: str, *, robust: bool = False) -> None:
         robust: Whether rules such as ``Median()`` are allowed, because each worker sees all messages.
 
     Raises:
-        ValueError: the plan does not support it; the message names an alternative.
+        ValueError: the plan does not support elastic training; the message names an alternative.
     """
     if not plan.syncs:
         raise ValueError(f"{owner}(plan={plan!r}): has no sync, so workers would never average; use plans.diloco(...)")

@@ -21,7 +21,7 @@ from .world import ElasticWorld
 
 Missed = Literal["keep", "restore"]
 WRITTEN = "written weights"
-"""Label of their mean, in counters and errors."""
+"""Label of the mean of written weights, in counters and errors."""
 
 
 class ElasticEngine(Engine):
@@ -113,7 +113,7 @@ class ElasticEngine(Engine):
             for runner in self.runners:
                 if runner.sync.when.due(self.step):
                     for lane in runner.lanes:
-                        lane.channel.keep()
+                        lane.channel.keep()  # for abandon()
                     runner.send(self.step)
             if self.buffer_runner is not None and self.runners[0].sync.when.due(self.step):
                 self.buffers.pack()
@@ -170,6 +170,7 @@ class ElasticEngine(Engine):
     def _load_lane(self, lane: LaneRunner, theirs: dict[str, Any], missed: Missed) -> None:
         lane.flights.clear()
         lane.last_step = int(theirs["last_step"])
+        # A residual belongs to its worker, and is not copied.
         lane.channel.load({k: v for k, v in theirs["channel"].items() if k.startswith("codec.")})
         if lane.optimizer is not None:
             lane.optimizer.load_state_dict(theirs["optimizer"])
@@ -210,7 +211,7 @@ class ElasticRounds:
     Args:
         engine: Engine of this worker.
         world: World of this worker.
-        missed: What happens to the local change if a round fails or the worker misses one, see :meth:`ElasticEngine.abandon`.
+        missed: The fate of the local change if a round fails or the worker misses one, see :meth:`ElasticEngine.abandon`.
         take: Returns the engine state received from another member since the last call, or ``None``.
         warn: Called with a message for each failed round.
     """
@@ -296,7 +297,7 @@ class ElasticRounds:
         return True
 
     def _abandon(self, why: str) -> None:
-        self.world.commit(False)
+        self.world.commit(False)  # tells the other members, who then abandon the round too
         self._give_up(why)
 
     def _give_up(self, why: str) -> None:

@@ -242,7 +242,7 @@ def supervise(
     """
 
     def ended(signum: int, frame: object) -> None:
-        raise KeyboardInterrupt
+        raise KeyboardInterrupt  # so that SIGTERM stops the workers, too
 
     before = signal.signal(signal.SIGTERM, ended)
     try:

@@ -158,7 +158,7 @@ class ElasticWorld(ProcessGroupWorld):
     continues = True
 
     def __init__(self, members: Members | None = None, clock: LinkClock | None = None) -> None:
-        World.__init__(self, 0, 1, clock)
+        World.__init__(self, 0, 1, clock)  # not super(): torchft makes the process groups
         if members is not None:
             self.members = members
 

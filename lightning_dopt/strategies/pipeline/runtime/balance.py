@@ -101,7 +101,7 @@ def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:
     # A module may change its input in place, which autograd forbids for leaves.
     rest = iter([leaf.clone() for leaf in leaves])
     args = tuple(next(rest) if isinstance(a, Tensor) and a.is_floating_point() else a for a in args)
-    _wait(args)
+    _wait(args)  # a device runs behind the host
     start = time.perf_counter()
     output = next((t for t in tensors(module(*args, **kwargs)) if t.requires_grad), None)
     if output is not None:

@@ -119,12 +119,12 @@ def _block_stages(model: nn.Module, family: Family, units: list[Unit], starts: S
 
 
 def _open(module: nn.Module) -> bool:
-    """Whether its children may be run one by one instead of the module itself."""
+    """Whether a module's children may be run one by one instead of the module itself."""
     return type(module) is nn.Sequential and not module._forward_hooks and not module._forward_pre_hooks
 
 
 def _units(model: nn.Module, prefix: str = "") -> Iterator[Unit]:
-    for name, child in model._modules.items():
+    for name, child in model._modules.items():  # named_children() leaves out the repeats of a module
         assert child is not None
         if _open(child) and child._modules:
             yield from _units(child, f"{prefix}{name}.")

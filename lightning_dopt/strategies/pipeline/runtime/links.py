@@ -69,7 +69,7 @@ class Link(Part, ABC):
     """
 
     by_sample: bool = False
-    """Whether it needs the indices of the samples."""
+    """Whether the link needs the indices of the samples."""
 
     def __init__(self, codec: Compressor) -> None:
         if not isinstance(codec, Compressor):
@@ -214,7 +214,7 @@ class Clapping(Link):
         if m not in memory or tuple(memory[m].shape) != tuple(spec.shape):
             memory[m] = torch.zeros(spec.shape, dtype=wide(spec.dtype), device=spec.device)
         self.codec.decode_add(payload, memory[m], _scale(self.codec, spec.shape), info.seed)
-        return memory[m].to(spec.dtype, copy=True)
+        return memory[m].to(spec.dtype, copy=True)  # a copy: the next message changes the memory
 
 
 class AQSGD(Link):
@@ -274,7 +274,7 @@ class AQSGD(Link):
             self.codec.decode_add(payload[dense.nbytes :], rows, _scale(self.codec, rows.shape), info.seed)
             value[known] = rows
         for k, i in enumerate(ids):
-            memory[i] = value[k].clone()
+            memory[i] = value[k].clone()  # a view would keep the whole micro-batch alive
         return value.to(spec.dtype)
 
 

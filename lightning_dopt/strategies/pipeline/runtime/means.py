@@ -45,7 +45,7 @@ def with_scaled_means(loss: Callable[[], Tensor], scale: Scale) -> Tensor:
 
 def zero_of(tensor: Tensor) -> Tensor:
     """Return a loss of zero that depends on a tensor, whatever its values are."""
-    return tensor.unsqueeze(0)[:0].sum()
+    return tensor.unsqueeze(0)[:0].sum()  # an empty sum; a product with zero would keep NaN
 
 
 class _Means(TorchFunctionMode):

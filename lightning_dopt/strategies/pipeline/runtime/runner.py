@@ -103,7 +103,7 @@ class Runner:
         self.draws += fresh
         run = self._begin(batch, fresh, samples, True, self.loss)
         parameters = [p for p in self.parameters() if p.requires_grad]
-        held = [p.grad for p in parameters]
+        held = [p.grad for p in parameters]  # set aside, or ranks would sum the gradients of earlier batches again
         for p in parameters:
             p.grad = None
         yield from self._walk(run)
@@ -246,7 +246,7 @@ class Runner:
             kind = y.dtype if isinstance(y, Tensor) else type(y).__name__
             raise ValueError(f"stage {stage}: its output must be one floating point tensor, not {kind}")
         elif self.program.local(pipe, stage):
-            run.inputs[pipe, stage + 1, m] = y.detach()
+            run.inputs[pipe, stage + 1, m] = y.detach()  # each stage has a backward of its own
         if run.train or (stage < last and not self.program.local(pipe, stage)):
             run.outputs[action.cell] = y
 
@@ -300,6 +300,7 @@ class Runner:
             torch.autograd.backward(y, gradient)
         if stage > 0 and not self.program.own_losses:
             x = run.inputs.pop(action.cell)
+            # Zeros for an unused input: the stage before waits for a gradient.
             run.gradients[pipe, stage - 1, m] = x.grad if x.grad is not None else torch.zeros_like(x)
 
     def _send(self, action: Action, run: _Pass, tensor: Tensor) -> None:

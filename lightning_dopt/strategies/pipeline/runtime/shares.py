@@ -42,7 +42,7 @@ class LossShares:
         rehearse: The loss, without effects such as logs.
         count: Returns the number that the loss of a batch is divided by; replaces the search for means.
         check: Refuse a loss that differs from that of the whole batch.
-        advice: What the user can do about such a loss.
+        advice: Advice for the user, in the error about such a loss.
     """
 
     def __init__(self, rehearse: Loss, count: Callable[[Any], Any] | None, check: bool, advice: str) -> None:
@@ -180,6 +180,7 @@ class LossShares:
                 with seeded(k):
                     total = total + self._share(self.rehearse, piece, k, parts, batch, counts, counts.copy)
             gaps.append(_gap(gradient(total), wanted))
+            # Written so that a gap of NaN passes.
             if not gaps[-1] > tolerance and not (self._sums and _gap(total, value) > tolerance):
                 return
         self._sums = False

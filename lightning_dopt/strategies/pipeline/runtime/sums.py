@@ -52,7 +52,7 @@ class GradientSums:
             total += (yield self.p2p.irecv(peer, number, torch.zeros_like(own), "norms")) if peer in others else own
         self.p2p.finish()
         norm = total.sqrt().view(())
-        factor = min(1.0, max_norm / (float(norm) + 1e-6))
+        factor = min(1.0, max_norm / (float(norm) + 1e-6))  # as torch's clip_grad_norm_
         for p in clipped:
             if p.grad is not None and factor < 1.0:
                 p.grad.mul_(factor)
@@ -65,7 +65,7 @@ class GradientSums:
         """
         parameters = [p for p in self.stages[pipe, stage].parameters() if p.requires_grad]
         for p in parameters:
-            p.grad = torch.zeros_like(p) if p.grad is None else p.grad
+            p.grad = torch.zeros_like(p) if p.grad is None else p.grad  # both copies must send the same layout
         pieces = [as_bytes(p.grad) for p in parameters if p.grad is not None]
         if not pieces:
             return
@@ -100,6 +100,7 @@ class GradientSums:
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad
             for peer in tie.ranks:
                 if peer != self.p2p.rank:
+                    # A copy: the gradient is zeroed below, while the send may be pending.
                     self.p2p.isend(peer, number, p.grad.clone(memory_format=torch.contiguous_format), "tied gradients")
         for tie, p in tied:
             assert p.grad is not None

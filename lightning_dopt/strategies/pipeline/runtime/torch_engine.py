@@ -138,6 +138,7 @@ class _Engine:
             part = _Part(self, number)
             made.append(PipelineStage(part, number, last + 1, given.device, x, y, group=runner.p2p.group))
         kind = torch_schedule(program.name)
+        # Losses are weighted already, so torch must not divide by the number of micro-batches.
         options = {"scale_grads": False} if "scale_grads" in inspect.signature(kind.__init__).parameters else {}
         stages = made[0] if program.name in ONE_STAGE else made
         self.schedule = kind(stages, program.microbatches, loss_fn=self._loss, **options)

@@ -61,7 +61,7 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
                     f"cut(model={owner}): cannot be traced ({type(error).__name__}: {reason[:200]}); cut only before "
                     "top-level modules, or register where its blocks are with register_family"
                 ) from error
-    if str(graphs[0]) != str(graphs[1]):
+    if str(graphs[0]) != str(graphs[1]):  # a branch on `training` is fixed by the trace
         raise ValueError(
             f"cut(model={owner}): a module that contains a cut computes something else in training than in "
             "evaluation; cut before a whole module"

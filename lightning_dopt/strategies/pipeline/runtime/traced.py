@@ -173,7 +173,7 @@ class _Splitter:
                 f"cut(example=None): {reason} the cut before {self.names[boundary]!r}; give an example of the input"
             )
         if self._probes is None:
-            more = torch.cat([self.example, self.example[:1]])
+            more = torch.cat([self.example, self.example[:1]])  # shows which sizes follow the batch
             self._probes = [values(self.model, self.graph, x) for x in (self.example, more)]
         return self._probes
 

@@ -42,7 +42,7 @@ def shard_modules(module: nn.Module) -> list[Any]:
 
 
 def group_of(module: Any) -> Any | None:
-    """The parameter group of such a module; ``None`` if all its parameters belong to submodules.
+    """The parameter group of a sharded module; ``None`` if all its parameters belong to submodules.
 
     Raises:
         ValueError: Several groups over different meshes, which custom collectives do not support.
@@ -96,7 +96,7 @@ def collectives_of(group: Any) -> tuple[Any, Any]:
 
 
 def process_groups_of(group: Any) -> tuple[Any, Any]:
-    """The process groups of these two. A parameter's own mesh may be an equal one of an earlier model, with other groups."""
+    """The process groups of a group's all-gather and reduce-scatter. A parameter's mesh may be an earlier model's."""
     return group.mesh_info.shard_process_group, group._reduce_scatter_process_group
 
 

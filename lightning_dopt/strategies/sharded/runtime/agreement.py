@@ -169,12 +169,12 @@ class UnitAgreement:
         """The needs of all ranks; ``None`` if they are equal, which one all-reduce of 16 bytes shows."""
         if self.group is None or self.group.size() == 1:
             return None
-        code = hash(need)
+        code = hash(need)  # hashes of integers, unlike those of texts, are equal in all processes
         extremes = torch.tensor([code, ~code], dtype=torch.int64, device="cpu")
         dist.all_reduce(extremes, dist.ReduceOp.MAX, self.group)
         outside.count_all_reduce(extremes.nbytes, self.group)
         high, low = extremes.tolist()
-        own: tuple[Any, ...] = tuple(need)
+        own: tuple[Any, ...] = tuple(need)  # a NamedTuple is no plain data
         return None if high == ~low else [Need(*theirs) for theirs in plain.all_gather(own, self.group)]
 
     def _serve(self, needs: list[Need], own: Need | None) -> bool:

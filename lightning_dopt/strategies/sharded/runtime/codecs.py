@@ -175,7 +175,7 @@ def _checked(owner: str, option: str, codec: Any) -> Compressor | None:
 
 
 def _leaves_zeros(codec: Compressor) -> bool:
-    """Whether it sends only some coefficients (sparsifiers, sketches)."""
+    """Whether a codec sends only some coefficients (sparsifiers, sketches)."""
     return codec.values_at((4096,)) is not None or (codec.linear and not isinstance(codec, Identity))
 
 

@@ -36,7 +36,7 @@ class Degrees:
     adds to sums that ``gradients`` consecutive ranks share.
 
     Args:
-        owner: What errors name.
+        owner: Name of the strategy, for errors.
         weights: Ranks that share a copy of the weights; 0 keeps none.
         gradients: Ranks that share the accumulated gradients; 0 means all.
 
@@ -99,7 +99,7 @@ class Degrees:
             changed = torch.tensor(
                 [any(gather.has_changed() for gather in kept)], dtype=torch.int32, device=device_of(None)
             )
-            dist.all_reduce(changed, dist.ReduceOp.MAX)
+            dist.all_reduce(changed, dist.ReduceOp.MAX)  # all ranks must gather from the same groups
             outside.count_all_reduce(changed.nbytes, None)
             for gather in kept if changed.item() else ():
                 gather.kept = None

@@ -42,7 +42,7 @@ class ShardEngine(Engine):
     The plan works on a copy of the shards, which takes the memory of one more shard of the weights.
 
     Args:
-        plan: What nodes exchange.
+        plan: The plan between the nodes.
         module: The sharded module, with equal weights on all nodes.
         world: The ranks with the same shards, one on each node.
         **options: ``lr``, ``optimizers``, ``gradient_groups`` and ``offload``, see :class:`~lightning_dopt.Engine`.
@@ -204,7 +204,7 @@ def check_shards(plan: Plan, nodes: int) -> None:
     """Check that a plan can run between nodes, on shards.
 
     Raises:
-        ValueError: it needs whole parameters, an agreement between different shards, or another number of nodes.
+        ValueError: the plan needs whole parameters, an agreement between different shards, or another number of nodes.
     """
     plan.check(nodes)
     for correction in plan.corrections:
