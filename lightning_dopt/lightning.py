@@ -77,6 +77,7 @@ TrainerStatus = pytorch.trainer.states.TrainerStatus
 move_data_to_device = fabric.utilities.move_data_to_device
 rank_zero_info = pytorch.utilities.rank_zero_info
 rank_zero_warn = pytorch.utilities.rank_zero_warn
+sized_len = fabric.utilities.data.sized_len
 
 __all__ = [
     "PACKAGE",
@@ -115,5 +116,6 @@ __all__ = [
     "rank_zero_info",
     "rank_zero_warn",
     "set_sampler_epoch",
+    "sized_len",
     "update_dataloader",
 ]

@@ -53,3 +53,9 @@ def at_least_float32(batch: Any) -> Any:
 def local(value: Any) -> Any:
     """Return this rank's shard of a DTensor, which shares its memory, and any other value as it is."""
     return value.to_local() if hasattr(value, "to_local") else value
+
+
+def synchronize(device: torch.device) -> None:
+    """Wait until a device has done its work, on all its streams."""
+    if device.type not in ("cpu", "meta"):
+        getattr(torch, device.type).synchronize(device)

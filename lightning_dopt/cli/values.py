@@ -12,6 +12,7 @@ import jsonargparse.typing
 from jsonargparse import ArgumentParser
 from yaml import YAMLError
 
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.files import FileError, check_yaml, yaml_text
 from lightning_dopt_command import BadInputError
 
@@ -105,11 +106,8 @@ def _checked_files() -> Iterator[None]:
         except FileError as error:  # jsonargparse would take a ValueError for a value of another type
             raise BadInputError(str(error).replace(path.absolute, str(path), 1)) from error
 
-    paths.read_text = read_text
-    try:
+    with patched(paths, read_text=read_text):
         yield
-    finally:
-        paths.read_text = original
 
 
 def check_value(text: str, name: str) -> None:

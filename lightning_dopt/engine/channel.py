@@ -287,13 +287,7 @@ class Channel:
         errors = self._measure([nothing], wire, exchange, seed)
         if self.sums:
             packing, size = self.encoder.packing, len(self.world.present)
-            rounds = packing.rounds(nothing, self.state.codec, seed, size)
-            try:
-                part = next(rounds)
-                while True:
-                    part = rounds.send((yield from self.transfers.sum(part)))
-            except StopIteration as stop:
-                mixed = stop.value[1]
+            _, mixed = yield from self.transfers.sum_rounds(packing.rounds(nothing, self.state.codec, seed, size))
         else:
             payload = torch.zeros(self.encoder.nbytes, dtype=torch.uint8, device=message.device)
             mixed = yield from self._exchanged(payload, seed, wire, exchange, message)
@@ -367,12 +361,7 @@ class Channel:
         elif layerwise and free:
             out = message
         rounds = packing.rounds(value, self.state.codec, seed, len(self.world.present), out, moved)
-        try:
-            part = next(rounds)
-            while True:
-                part = rounds.send((yield from self.transfers.sum(part)))
-        except StopIteration as stop:
-            own, mean = stop.value
+        own, mean = yield from self.transfers.sum_rounds(rounds)
         if moved is None:
             own = self._note_sent(own, wire)
         self._sent(wire)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.compress.base import Rounds
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine.flight import Buffers
 from lightning_dopt.engine.received import Inspection
@@ -35,6 +36,15 @@ class Transfers:
         total: Tensor = yield self.world.all_reduce(part, self.label)
         self.inspection.check_sum(total)
         return total
+
+    def sum_rounds(self, rounds: Rounds) -> Comm[tuple[Tensor, Tensor]]:
+        """Sum each tensor that a linear codec yields. Returns this rank's contribution and the mean."""
+        try:
+            part = next(rounds)
+            while True:
+                part = rounds.send((yield from self.sum(part)))
+        except StopIteration as stop:
+            return stop.value
 
     def gather(self, payload: Tensor, packing: Packing | None) -> Comm[dict[int, Tensor]]:
         """The messages of all ranks."""

@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils.random import forked_random, random_state, set_random_state
 from lightning_dopt.lowrank.cross_layer import CrossLinear, Frame, Outputs, run
 
 
@@ -134,26 +135,19 @@ class SavedContext:
     """Saves random states and autocast settings, so that a replay draws the same dropout and computes in the same dtypes."""
 
     def __init__(self, hidden: Tensor) -> None:
-        self.kinds = ("cpu",) if hidden.device.type in ("cpu", "meta") else ("cpu", hidden.device.type)
+        kinds = ("cpu",) if hidden.device.type in ("cpu", "meta") else ("cpu", hidden.device.type)
         self.autocast = [
             (k, torch.is_autocast_enabled(k), torch.get_autocast_dtype(k), torch.is_autocast_cache_enabled())
-            for k in self.kinds
+            for k in kinds
         ]
-        self.random = torch.get_rng_state()
-        self.device = hidden.device if len(self.kinds) == 2 else None
-        if self.device is not None:
-            self.device_random = torch.get_device_module(self.device).get_rng_state(self.device)
+        self.device = hidden.device
+        self.random = random_state(self.device)
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Call a function with the saved states, and restore the current ones afterwards."""
-        devices = [] if self.device is None else [self.device]
-        kind = self.kinds[-1] if devices else "cuda"
-        with torch.random.fork_rng(devices, device_type=kind):
-            torch.set_rng_state(self.random)
-            if self.device is not None:
-                torch.get_device_module(self.device).set_rng_state(self.device_random, self.device)
-            with self.settings():
-                return function()
+        with forked_random(self.device), self.settings():
+            set_random_state(self.random, self.device)
+            return function()
 
     @contextmanager
     def settings(self) -> Iterator[None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -86,14 +86,10 @@ class Attributes:
 
     @contextmanager
     def _poisoned(self, names: list[str]) -> Iterator[None]:
-        undos = []
-        for name in names:
-            path, _, key = name.rpartition(".")
-            value = self._before[name][0]
-            poison = torch.full_like(value, math.nan) if isinstance(value, Tensor) else math.nan
-            undos.append(patch(self.module.get_submodule(path), **{key: poison}))
-        try:
+        with ExitStack() as stack:
+            for name in names:
+                path, _, key = name.rpartition(".")
+                value = self._before[name][0]
+                poison = torch.full_like(value, math.nan) if isinstance(value, Tensor) else math.nan
+                stack.callback(patch(self.module.get_submodule(path), **{key: poison}))
             yield
-        finally:
-            for undo in undos:
-                undo()

@@ -14,7 +14,7 @@ from typing import Any
 import torch.distributed as dist
 from torchmetrics import Metric
 
-from lightning_dopt._utils.patch import wrap
+from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.lightning import CombinedLoader, Trainer
 from lightning_dopt.privacy import _private
 from lightning_dopt.privacy.sampling import Sampling
@@ -96,11 +96,8 @@ class Senders:
             self._check(sender)
         elif not self._is_public_value(logged) and self._stays(f"self.log({logged!r}, sync_dist=True)"):
             return args[0]
-        before, self._allowed = self._allowed, True
-        try:
+        with patched(self, _allowed=True):
             return send(*args, **kwargs)
-        finally:
-            self._allowed = before
 
     def _of_group(self, send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         sender = _sender() if threading.get_ident() == self._thread and not self._allowed else None

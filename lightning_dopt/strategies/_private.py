@@ -208,11 +208,6 @@ def averages_weights(callback: Any) -> bool:
     return any(cls.__name__ == "WeightAveraging" for cls in type(callback).__mro__)
 
 
-def shard_over(strategy: Any, size: int) -> None:
-    """Let a ``ModelParallelStrategy`` shard over all ranks; their number is not known when the strategy is created."""
-    strategy._data_parallel_size, strategy._tensor_parallel_size = size, 1
-
-
 def configures_model(module: Any) -> AbstractContextManager[None]:
     """Within the block, a module has a ``configure_model``, without which ``ModelParallelStrategy`` refuses it.
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.units import as_bytes, as_seconds
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
@@ -242,9 +243,6 @@ class ConsensusModel:
     @contextmanager
     def own(self) -> Iterator[None]:
         """Within the block, the module holds the replica's own weights. Blocks may be nested."""
-        outer, self._own = self._own, True
-        try:
-            with torch.no_grad(), (None if outer else self._left or self._swap) or nullcontext():
-                yield
-        finally:
-            self._own = outer
+        swap = None if self._own else self._left or self._swap
+        with patched(self, _own=True), torch.no_grad(), swap or nullcontext():
+            yield

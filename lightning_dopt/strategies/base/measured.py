@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import kept_buffers, kept_modes, patched
+from lightning_dopt._utils.random import forked_random
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.lightning import LightningModule, Trainer
 
@@ -71,17 +72,13 @@ def _captured(module: LightningModule) -> Iterator[dict[str, tuple[Any, int | No
         logged[name] = (value, batch_size)
 
     metrics = [(parent, name, child) for parent in module.modules() for name, child in _metrics(parent)]
-    random = torch.get_rng_state()
-    for parent, name, child in metrics:
-        setattr(parent, name, copy.deepcopy(child))
-    try:
-        with kept_modes(module), kept_buffers(module), patched(module, log=log):
+    with ExitStack() as stack, kept_modes(module), forked_random(torch.device("cpu")):
+        for parent, name, child in metrics:
+            setattr(parent, name, copy.deepcopy(child))
+            stack.callback(setattr, parent, name, child)
+        with kept_buffers(module), patched(module, log=log):
             module.eval()
             yield logged
-    finally:
-        for parent, name, child in metrics:
-            setattr(parent, name, child)
-        torch.set_rng_state(random)
 
 
 def _metrics(parent: nn.Module) -> list[tuple[str, Metric]]:

@@ -11,7 +11,20 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.slots import real
 
 
-class WeightSwap:
+class _Swap:
+    """Within a ``with`` block, the module holds the weights that are otherwise held here."""
+
+    def toggle(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> None:
+        self.toggle()
+
+    def __exit__(self, *_: object) -> None:
+        self.toggle()
+
+
+class WeightSwap(_Swap):
     """Holds the consensus model while the module holds its own weights, and vice versa.
 
     Args:
@@ -60,17 +73,8 @@ class WeightSwap:
             for here, there in in_tiles(live, away):  # no third copy of the weights
                 _exchange(here, there)
 
-    def __enter__(self) -> WeightSwap:
-        """Swap in the held weights."""
-        self.toggle()
-        return self
 
-    def __exit__(self, *_: object) -> None:
-        """Swap the replica's own weights back in."""
-        self.toggle()
-
-
-class LeftWeights:
+class LeftWeights(_Swap):
     """A replica's own weights after training, when the module holds the consensus model in separate memory.
 
     Within a ``with`` block they are in the module again.
@@ -88,16 +92,8 @@ class LeftWeights:
         """The tensors of the module that a swap overwrites; parameters get other memory instead."""
         return list(self.buffers)
 
-    def __enter__(self) -> LeftWeights:
-        """Swap in the replica's own weights."""
-        self._toggle()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Swap the consensus model back in."""
-        self._toggle()
-
-    def _toggle(self) -> None:
+    def toggle(self) -> None:
+        """Exchange the module's weights with those held here."""
         for tensor, own in self.own.items():
             self.own[tensor], tensor.data = tensor.data, own
         for buffer, own in self.buffers.items():

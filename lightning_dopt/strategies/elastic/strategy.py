@@ -28,9 +28,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
-from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds, Missed
@@ -93,6 +91,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     steps_alone = True
     consensus_class = AnchorModel
+    _engine_class = ElasticEngine
     _saves_when_stopped = False  # the others continue without this worker
 
     def __init__(
@@ -199,14 +198,6 @@ class ElasticStrategy(ReplicaStrategy):
         """The rounds of this worker, within ``fit``."""
         assert self._made is not None
         return self._made
-
-    def _make_engine(self, index: OptimizerIndex) -> ElasticEngine:
-        assert self.lightning_module is not None
-        assert self.world is not None
-        average = self.buffer_policy == "average"
-        made = make_engine(self.plan, self.lightning_module, index, self.world, average, self.offload, ElasticEngine)
-        assert isinstance(made, ElasticEngine)
-        return made
 
     def make_members(self) -> Members:
         """Connect to the other workers."""

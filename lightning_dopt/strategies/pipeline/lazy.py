@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.lightning import sized_len
 from lightning_dopt.strategies.pipeline.runtime.lazy import LazyClock
 
 _SALT = 0x0DEA
@@ -39,7 +40,7 @@ class LazyBatches:
         """Whether a step, counted within its epoch, has a new batch."""
         if step == 0:
             return True
-        if self._length() is None:
+        if sized_len(self._loader) is None:
             return LazyClock(self._probability, key(self._seed, _SALT, epoch)).fresh(step)
         return step in self._plan(epoch)[1]
 
@@ -47,7 +48,11 @@ class LazyBatches:
         return self._plan(0)[2]  # the same in every epoch
 
     def __iter__(self) -> Iterator[Any]:
-        source, epoch, end = iter(self._loader), self._epoch(), len(self) if self._length() is not None else None
+        source, epoch, end = (
+            iter(self._loader),
+            self._epoch(),
+            len(self) if sized_len(self._loader) is not None else None,
+        )
         batch: Any = None
         for step in count():
             if step == end:
@@ -58,12 +63,6 @@ class LazyBatches:
                 except StopIteration:
                     return
             yield batch
-
-    def _length(self) -> int | None:
-        try:
-            return len(self._loader)
-        except (TypeError, NotImplementedError):
-            return None
 
     def _plan(self, epoch: int) -> tuple[int, frozenset[int], int]:
         """The epoch, its steps with a new batch, and its number of steps."""

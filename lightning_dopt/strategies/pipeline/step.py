@@ -313,13 +313,11 @@ class StagedStep:
             replicas: The ranks with the same stages, if there are several pipelines.
         """
         available, group, apart = metric.distributed_available_fn, metric.process_group, self.apart
-        metric.distributed_available_fn = lambda: (replicas is not None or id(metric) in apart) and available()
-        metric.process_group = group if group is not None else replicas
-
-        def undo() -> None:
-            metric.distributed_available_fn, metric.process_group = available, group
-
-        return undo
+        return patch(
+            metric,
+            distributed_available_fn=lambda: (replicas is not None or id(metric) in apart) and available(),
+            process_group=group if group is not None else replicas,
+        )
 
 
 def _is_one_tensor(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:

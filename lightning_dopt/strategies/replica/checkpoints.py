@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt._earlier.defaults import is_text_of
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
@@ -190,15 +191,11 @@ class ReplicaCheckpoints:
         """A complete checkpoint of this replica in main memory. Not collective."""
         s = self.strategy
         assert s.consensus is not None
-        self._alone = True
-        try:
-            with s.consensus.own():
-                own = self._own_state()
-                mine = _private.dump_checkpoint(s.lightning_module.trainer)  # type: ignore[union-attr]
-                mine = _private.with_weights(mine, own.pop("state_dict"))
-                return copied({**mine, replica_files.KEY: own}, "cpu")
-        finally:
-            self._alone = False
+        with patched(self, _alone=True), s.consensus.own():
+            own = self._own_state()
+            mine = _private.dump_checkpoint(s.lightning_module.trainer)  # type: ignore[union-attr]
+            mine = _private.with_weights(mine, own.pop("state_dict"))
+            return copied({**mine, replica_files.KEY: own}, "cpu")
 
     def _own_state(self) -> State:
         """The present state of this replica that an ordinary checkpoint lacks, as views. Call it within ``consensus.own()``."""

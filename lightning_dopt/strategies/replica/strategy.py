@@ -181,6 +181,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self._checkpoints = ReplicaCheckpoints(self)
 
     consensus_class: type[ConsensusModel] = ConsensusModel
+    _engine_class: type[Engine] = Engine
     writes = True
     """Whether this rank takes part in writing checkpoints."""
     _has_local_steps = False
@@ -306,7 +307,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         assert self.lightning_module is not None
         assert self.world is not None
         average = self.buffer_policy == "average"
-        return make_engine(self.plan, self.lightning_module, index, self.world, average, self.offload)
+        return make_engine(
+            self.plan, self.lightning_module, index, self.world, average, self.offload, self._engine_class
+        )
 
     def _share_start(self, module: LightningModule) -> None:
         with self._name_failed_rank("broadcast of the start"):

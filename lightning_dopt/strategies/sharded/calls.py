@@ -71,5 +71,4 @@ class Calls:
     def free(self) -> None:
         """Free all gathered weights. The optimizers' parameters are registered again, and no stale copy is used."""
         self.end_forward()
-        for unit in _private.shard_modules(self.module):
-            unit.reshard()
+        _private.reshard(self.module)

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from typing import Any, NoReturn
 
 from torch import Tensor, nn
@@ -37,7 +37,7 @@ def guard(module: nn.Module) -> None:
 
     Numbers that are computed from its shards, such as norms, become those of the whole weights.
     """
-    _complete_numbers()
+    _private.before_numbers(_completed)
     for owner, _, get in places_of(module):
         _MESHES[id(get().device_mesh)] = get().device_mesh
         if _mark_shards not in owner._state_dict_hooks.values():
@@ -124,11 +124,6 @@ def wait_or_refuse(what: str, group: Any) -> None:
         whole.wait_for_all(f"ShardedStrategy: {what}", timedelta(seconds=whole.PATIENCE), group)
     except SyncError:
         raise ShardError(NOT_WHOLE) from None
-
-
-@cache
-def _complete_numbers() -> None:
-    _private.before_numbers(_completed)
 
 
 def _completed(tensor: Any) -> Any:

@@ -23,7 +23,7 @@ from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.sharded.runtime._private import shard_modules
+from lightning_dopt.strategies.sharded.runtime._private import reshard
 from lightning_dopt.strategies.sharded.runtime.engine import ShardEngine, check_shards
 
 State = dict[str, Any]
@@ -84,7 +84,7 @@ class NodeReplicas:
         module, group = trainer.lightning_module, mesh.group("node", purpose="plan")
         world = ProcessGroupWorld(mesh.timeout, diagnose=diagnose, group=group)
         world.ledger = ledger
-        _reshard(module)
+        reshard(module)
         with torch.no_grad():
             shards = [local(p) for p in module.parameters()]
         equal.share(shards, dist.get_global_rank(group, 0), group)
@@ -102,7 +102,7 @@ class NodeReplicas:
 
     def begin(self, driver: PlanDriver) -> None:
         """Begin with the present weights, which a checkpoint or hooks may have changed."""
-        _reshard(driver.module)
+        reshard(driver.module)
         driver.reconnect()
         restored, self._restored = self._restored, None
         if restored is not None:
@@ -174,12 +174,6 @@ class NodeReplicas:
             for optimizer, states in zip(optimizers, own.get("optimizers", ()), strict=False):
                 _load_shards(_private.unwrap_optimizer(optimizer), states)
         self._restored = own["engine"]
-
-
-def _reshard(module: LightningModule) -> None:
-    """Free gathered weights: after validation they may be registered in place of the optimizers' parameters."""
-    for shard in shard_modules(module):
-        shard.reshard()
 
 
 def _shards_of(optimizer: Optimizer) -> list[State]:

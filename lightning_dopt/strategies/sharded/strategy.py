@@ -206,9 +206,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._set_nodes(size)
         self.codecs.check(size)
         self._degrees.check(size)
-        _private.shard_over(self, size)
-        if self._tensor is not None:
-            _lightning.split_over(self, size // self._node_size, self._node_size)
+        split = 1 if self._tensor is None else self._node_size
+        _lightning.split_over(self, size // split, split)  # the number of ranks is not known in the constructor
 
     def _set_nodes(self, size: int) -> None:
         """Find out how the options use nodes, now that their number is known."""

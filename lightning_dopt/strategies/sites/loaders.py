@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
-from lightning_dopt._utils.patch import patch
+from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import PartitionSampler
@@ -38,11 +38,8 @@ class SiteLoaders:
         setup_data = trainer.fit_loop.setup_data
 
         def watched() -> None:
-            self.training = True
-            try:
+            with patched(self, training=True):
                 setup_data()
-            finally:
-                self.training = False
 
         return patch(trainer.fit_loop, setup_data=watched)
 

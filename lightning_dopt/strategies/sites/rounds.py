@@ -26,7 +26,6 @@ from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
 from lightning_dopt.strategies.sites import _private
 from lightning_dopt.strategies.sites.constants import constants
-from lightning_dopt.strategies.sites.facts import learning_rates
 from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
@@ -123,7 +122,7 @@ class SiteRounds(Callback):
         known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
         estimate = trainer.estimated_stepping_batches if known else math.inf
         self._frozen = FrozenWeights(tensors, saved or {})
-        self._rates = (saved or {}).get("rates") or learning_rates(trainer)
+        self._rates = (saved or {}).get("rates") or _learning_rates(trainer)
         self._validates_own = (saved or {}).get("validates_own", False)
         more = {"facts": shared_facts(trainer), "digests": self._frozen.digests, "rates": self._rates}
         own = saved["own"] if saved else None
@@ -239,9 +238,9 @@ class SiteRounds(Callback):
             self._loss = self._loss + loss.detach().reshape(()).float() * trainer.accumulate_grad_batches
             self._batches += 1
         steps = self._count_steps()
-        self.writes.trained(steps > 0)
         if not steps:
             return
+        self.writes.stepped()
         if self.masks is not None:
             self.masks.stepped()
         ends = self._in_last_batch
@@ -447,6 +446,12 @@ def _count(module: LightningModule, batch: Any) -> Tensor | float:
         count = own(batch)
         return count.detach().float() if isinstance(count, Tensor) else float(count)
     return float(_length(batch) or 1)
+
+
+def _learning_rates(trainer: Trainer) -> list[float]:
+    """Return the distinct learning rates of the optimizers, before any schedule; all sites should have the same."""
+    rates = (group.get("initial_lr", group.get("lr")) for o in trainer.optimizers for group in o.param_groups)
+    return sorted({float(f"{float(rate):.6g}") for rate in rates if rate is not None})
 
 
 def _length(batch: Any) -> int:

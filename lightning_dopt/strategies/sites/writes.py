@@ -11,11 +11,6 @@ class Writes(writes.Writes):
 
     _marked: Sample | None = None
 
-    def trained(self, stepped: bool) -> None:
-        """Accept the changes of a batch, if an optimizer has ``stepped`` in it."""
-        if stepped:
-            self.stepped()
-
     def mark(self) -> None:
         """Remember the weights that a validation begins with."""
         self._marked = self._sample()

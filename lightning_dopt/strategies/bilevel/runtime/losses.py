@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.patch import kept_values
-from lightning_dopt._utils.random import random_state, set_random_state
+from lightning_dopt._utils.random import forked_random, random_state, set_random_state
 from lightning_dopt.compress._precision import StepPrecision
 
 Loss = Callable[[], Tensor]
@@ -92,12 +92,9 @@ class Losses:
     @contextmanager
     def _replayed(self) -> Iterator[None]:
         assert self._random is not None
-        now = random_state(self._device)
-        set_random_state(self._random, self._device)
-        try:
+        with forked_random(self._device):
+            set_random_state(self._random, self._device)
             yield
-        finally:
-            set_random_state(now, self._device)
 
 
 def filled(gradients: Sequence[Tensor | None], tensors: Sequence[Tensor], level: str = "") -> Tensors:

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_dopt._utils.patch import kept_values
 from lightning_dopt._utils.random import forked_random
-from lightning_dopt._utils.tensors import tensors
+from lightning_dopt._utils.tensors import synchronize, tensors
 from lightning_dopt.comm import plain
 
 from .stage import Unit
@@ -113,5 +113,5 @@ def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:
 
 def _wait(args: Any) -> None:
     device = next((t.device for t in tensors(args)), None)
-    if device is not None and device.type not in ("cpu", "meta"):
-        getattr(torch, device.type).synchronize(device)
+    if device is not None:
+        synchronize(device)

@@ -18,6 +18,7 @@ from lightning_dopt.compress._wire import as_bytes
 
 from .batches import cut_batch, samples
 from .checker import message_of
+from .handover import take_gradients
 from .links import Link, Memory, MessageInfo, Plain, Spec
 from .messages import DIMENSIONS, DTYPES, KINDS, header_of, read_header, tag
 from .p2p import P2P, Comm
@@ -103,9 +104,7 @@ class Runner:
         self.draws += fresh
         run = self._begin(batch, fresh, samples, True, self.loss)
         parameters = [p for p in self.parameters() if p.requires_grad]
-        held = [p.grad for p in parameters]  # set aside, or ranks would sum the gradients of earlier batches again
-        for p in parameters:
-            p.grad = None
+        held = take_gradients(parameters)  # set aside, or ranks would sum the gradients of earlier batches again
         yield from self._walk(run)
         if len(self.program.placement) > 1:
             yield from self.sums.sum_copies()

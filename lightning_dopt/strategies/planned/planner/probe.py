@@ -8,6 +8,7 @@ from statistics import median
 
 import torch
 
+from lightning_dopt._utils.tensors import synchronize
 from lightning_dopt.comm.link import Link
 from lightning_dopt.comm.world import World
 
@@ -89,9 +90,3 @@ def copy_speed(device: torch.device) -> float:
 def rounded(value: float) -> float:
     """Round to three digits, so that the printed number is the one that was used."""
     return float(f"{value:.3g}")
-
-
-def synchronize(device: torch.device) -> None:
-    """Wait until the device has done its work."""
-    if device.type != "cpu":
-        getattr(torch, device.type).synchronize(device)

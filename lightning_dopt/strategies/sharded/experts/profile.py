@@ -8,6 +8,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.tensors import synchronize
+
 from .dispatch import LABEL, Dispatch
 
 CANDIDATES = (1, 2, 4, 8)
@@ -50,6 +52,5 @@ def fastest(seconds: dict[int, float]) -> int:
 
 
 def _now(device: torch.device) -> float:
-    if device.type != "cpu":
-        getattr(torch, device.type).synchronize(device)
+    synchronize(device)
     return time.perf_counter()

@@ -12,7 +12,7 @@ import importlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -39,6 +39,12 @@ def shard_modules(module: nn.Module) -> list[Any]:
     from torch.distributed.fsdp import FSDPModule
 
     return [m for m in module.modules() if isinstance(m, FSDPModule)]
+
+
+def reshard(module: nn.Module) -> None:
+    """Free gathered weights: after validation they may be registered in place of the optimizers' parameters."""
+    for unit in shard_modules(module):
+        unit.reshard()
 
 
 def group_of(module: Any) -> Any | None:
@@ -149,6 +155,7 @@ def before_sharding(call: Callable[[list[nn.Parameter], Any], None]) -> Iterator
         yield
 
 
+@cache
 def before_numbers(convert: Callable[[Any], Any]) -> None:
     """Pass every sharded tensor through ``convert`` before it becomes a number; torch takes this rank's part of it."""
     from torch.distributed.tensor import DTensor
@@ -166,6 +173,7 @@ def before_numbers(convert: Callable[[Any], Any]) -> None:
         setattr(DTensor, name, converting(getattr(DTensor, name)))
 
 
+@cache
 def before_assignment(assign: Callable[[Any, Any], bool]) -> None:
     """Pass ``tensor.data = value`` on every sharded tensor to ``assign``; torch gets those for which it returns ``False``."""
     from torch.distributed.tensor import DTensor

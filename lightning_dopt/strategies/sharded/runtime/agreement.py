@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt._utils.tensors import synchronize
 from lightning_dopt.comm import outside, plain
 
 from . import _private
@@ -203,7 +204,7 @@ class UnitAgreement:
                 f"ShardedStrategy: ranks differ in their use of {names} in one step, which needs shards of one dtype over all "
                 "ranks and after_forward='free' or 'keep'; or leave such parts out of wrap"
             )
-        self._wait_for_device()
+        synchronize(self.device)  # orders these collectives with those of fully_shard, on streams of their own
         for need in sorted({need for need in wanted if need.kind == GATHER}):
             if need == own and gather is not None:
                 gather()
@@ -212,7 +213,7 @@ class UnitAgreement:
         for index in sorted({need.unit for need in wanted if need.kind == REDUCE}):
             used = sorted({k for need in wanted if need[:2] == (REDUCE, index) for k in need.details})
             self._reduce_together(index, used, own is not None and own[:2] == (REDUCE, index))
-        self._wait_for_device()
+        synchronize(self.device)
 
     def _can_join(self, need: Need) -> bool:
         """Whether a rank that does not use a unit can take part in its collective."""
@@ -221,11 +222,6 @@ class UnitAgreement:
         parameters = _private.parameters_of(self._units[need.unit])
         by_rows = all(p.device_mesh.shape == (size,) and p.placements[0].is_shard(0) for p in parameters)
         return by_rows and (need.kind == REDUCE or (need.details[0] == size and need.details[1] >= 0))
-
-    def _wait_for_device(self) -> None:
-        """Order these collectives with those of ``fully_shard``, which have streams of their own."""
-        if self.device.type != "cpu":
-            getattr(torch, self.device.type).synchronize(self.device)
 
     @torch.no_grad()
     def _send_shard(self, need: Need) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from functools import cache
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,16 +15,11 @@ _OWNERS: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictiona
 
 def allow_assignment(module: nn.Module) -> None:
     """Let the sharded parameters of a module take new data; other DTensors behave as torch has it."""
-    _intercept()
+    _private.before_assignment(_assign)
     _OWNERS.update({id(p): part for part in module.modules() for p in part.parameters(False) if hasattr(p, "to_local")})
     for unit in _private.shard_modules(module):
         if (group := _private.group_of(unit)) is not None:
             _OWNERS.update({id(p): unit for p in _private.parameters_of(group)})
-
-
-@cache
-def _intercept() -> None:
-    _private.before_assignment(_assign)
 
 
 def _assign(parameter: Any, value: Any) -> bool:

@@ -17,7 +17,7 @@ from .heartbeats import Heartbeats
 from .joining import Entry, Reminder, polled, registered
 from .layout import LARGEST, Layout, Piece
 from .log import LEFT, SITE, ForkError, Offer, Record, at, number_of, parse_record, read_record
-from .snapshots import DOWNLOADS
+from .snapshots import DOWNLOADS, needed
 
 FEW = 8
 """Up to this many sites, all download offers as they appear, so that none has to after the record."""
@@ -52,10 +52,7 @@ class Member(Entry):
         Raises:
             DamagedError: the piece is missing or damaged.
         """
-        key = at("data", offer.step, offer.site, piece.number)
-        content = await self.client.read_expected(key)
-        if content is None:
-            raise DamagedError(f"{self.client.store.url}: {key} is missing")
+        content = await needed(self.client, at("data", offer.step, offer.site, piece.number))
         return anchors.message_of(content, piece.of(offer).nbytes)
 
 
