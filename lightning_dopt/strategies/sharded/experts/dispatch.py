@@ -54,6 +54,7 @@ class Dispatch:
             transfer = Transfer(self.world, *sizes, f"{self.label}/tokens", self.codec, key(self.seed, chunk))
             message = (_take(matrix, rows) for matrix in (tokens, choices.int(), weights))
             leaving.append((rows, transfer.back(f"{self.label}/results"), transfer.start(*message)))
+        # All chunks have started by now, so later ones travel while the first is computed.
         returning = [(rows, back.start(self._compute(*wait()))) for rows, back, wait in leaving]
         total = torch.zeros_like(tokens, dtype=torch.promote_types(tokens.dtype, torch.float32))
         for rows, wait in returning:
@@ -63,7 +64,7 @@ class Dispatch:
     def _counts(self, sent: Tensor) -> tuple[list[int], list[int]]:
         """Return the numbers of tokens that this rank sends to each rank, and receives from it."""
         table = sent.new_zeros(self.world.size, self.world.size, dtype=torch.int32)
-        table[self.world.rank] = sent
+        table[self.world.rank] = sent  # all other rows are 0, so the maximum gathers them
         rows: list[list[int]] = self.world.all_reduce_max(table, self.label).wait().tolist()
         return rows[self.world.rank], [row[self.world.rank] for row in rows]
 

@@ -37,6 +37,7 @@ def profile(layer: Dispatch, tokens: Tensor, choices: Tensor, weights: Tensor) -
         for chunks in CANDIDATES * REPEATS:
             timed = replace(layer, chunks=chunks, label=f"{LABEL}/profile")
             inputs = [x.detach().requires_grad_(x.requires_grad) for x in (tokens, choices, weights)]
+            # A barrier, or the wait for a late rank would be timed.
             layer.world.all_reduce_max(tokens.new_zeros(1, dtype=torch.int32), timed.label).wait()
             start = _now(tokens.device)
             output = timed(*inputs)

@@ -88,7 +88,7 @@ def compare(
             if part in others:
                 tables[part] = _widened(part) if precise else part._parameters
                 continue
-            own = _weights(part, unit, device, seed, precise)
+            own = _weights(part, unit, device, seed, precise)  # random weights: no rank holds the whole real ones
             cuts = {key: unit.cuts.get(part, {}).get(key, WHOLE) for key in own}
             own = {key: _leaf(w if rank is None else cuts[key].shard(w, rank, world.size)) for key, w in own.items()}
             kept += [(own[key], cut) for key, cut in cuts.items() if cut.dim is None]

@@ -64,6 +64,7 @@ class Chunks:
             self.refuse(name, "must take tensors with a batch dimension, and no cache")
         if any(isinstance(part, nn.modules.batchnorm._BatchNorm) and part.training for part in stack.modules()):
             self.refuse(name, "has a BatchNorm, which would see one chunk")
+        # Positions are not cut, even if there are as many as samples.
         positions = [value for key, value in arguments[1].items() if "position" in key and _has_dims(value, 1)]
         is_cut = tuple(
             isinstance(v, Tensor) and v.shape[:1] == first.shape[:1] and all(v is not p for p in positions)
@@ -97,6 +98,7 @@ class Chunks:
         try:
             joined = _tensors(self._joined(name, [call() for call in calls]))
         except RuntimeError as error:
+            # Subclasses, such as a lack of memory or a lost rank, are not the model's fault.
             if type(error) is not RuntimeError:
                 raise
             self.refuse(name, f"{reason} ({str(error).splitlines()[0]})")

@@ -154,6 +154,7 @@ def clip_gradients(parameters: Iterable[Tensor], limit: float, world: World, lab
         return
     own = [local(gradient) for gradient in gradients]
     dtype = torch.promote_types(own[0].dtype, torch.float32)
+    # A gradient that all ranks hold counts once, on rank 0.
     counted = [part for part, whole in zip(own, gradients, strict=True) if not (world.rank and is_replicated(whole))]
     squares = own[0].new_zeros(1, dtype=dtype)
     if counted:

@@ -43,7 +43,7 @@ class Sums:
     def start(self, term: Tensor, label: str) -> Wait:
         """Start to sum a tensor. Returns a function that waits for the sum. Collective."""
         if self.codec is None or self.checking:
-            total = term.detach().clone(memory_format=torch.contiguous_format)
+            total = term.detach().clone(memory_format=torch.contiguous_format)  # the sum is in place
             return self.world.all_reduce(total, CHECK if self.checking else label, overhead=self.checking).wait
         self._messages += 1
         flat, shape, dtype = term.detach().reshape(-1), term.shape, term.dtype
@@ -130,10 +130,10 @@ class Total(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, term: Tensor, wait: Wait) -> Tensor:
-        """See the class."""
+        """Wait for the sum."""
         return wait().detach()  # not a view, which could not be changed in place
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        """See the class."""
+        """Pass the gradient on unchanged."""
         return gradient, None

@@ -107,6 +107,7 @@ class TensorSplit:
                     raise ValueError(
                         f"{OWNER}: '{path}.{name}' is tied to a weight that is cut otherwise; change layers="
                     )
+        # Tied weights stay one parameter; nothing has changed until all were checked.
         made: dict[int, nn.Parameter] = {}
         for part in self.model.modules():
             for name, parameter in list(part.named_parameters(recurse=False, remove_duplicate=False)):
@@ -195,6 +196,7 @@ class TensorSplit:
     def _column(self, unit: Unit, forward: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
         _refuse_outside(unit)
         self._own_random.close()  # dropout on the whole input, as LoRA has it, is equal on all ranks
+        # Layers with the same input share one sum of its gradient.
         entered = next((entered for seen, entered in self._entered if seen is x), None)
         if entered is None:
             entered = self.sums.enter(x)
@@ -211,7 +213,7 @@ class TensorSplit:
         terms = tiles_of(layer, x, self.tiles) if self.tiles > 1 else [forward(x, *args, **kwargs)]
         started = [(term, self.sums.start(term, FORWARD)) for term in terms]
         self._leave()
-        if not self.sums.checking:
+        if not self.sums.checking:  # another chunk computes while the sums travel
             switch()
         totals = [Total.apply(term, wait) for term, wait in started]
         return totals[0] if len(totals) == 1 else torch.cat(totals, -1)

@@ -33,7 +33,7 @@ def take_turns(calls: Sequence[Callable[[], T]]) -> list[T]:
     greenlet = import_greenlet()
     chunks = [greenlet.greenlet(call) for call in calls]
     for chunk in chunks:
-        chunk.gr_context = contextvars.copy_context()
+        chunk.gr_context = contextvars.copy_context()  # a new greenlet would see no context variables
     results: dict[int, T] = {}
     _RUNNING.turns = greenlet.getcurrent(), _thread_state()
     try:
