@@ -140,9 +140,6 @@ def add_codes(flat: Tensor, codes: Tensor, factors: Tensor) -> None:
     flat.add_(codes.to(torch.float32) * factors[:, None])
 
 
-_IN_C = (peaks, rounded, add_codes)
-
-
 def add_powers(flat: Tensor, codes: Tensor, factors: Tensor) -> None:
     """``flat += factor sign(code) 2^(|code| - 127)``, nothing for the code 0."""
     _add_powers(flat, codes, factors, 1.0)
@@ -151,6 +148,9 @@ def add_powers(flat: Tensor, codes: Tensor, factors: Tensor) -> None:
 def add_e3m0(flat: Tensor, codes: Tensor, factors: Tensor) -> None:
     """``flat += factor sign(code) 2^(|code| - 7)``, nothing for the code 0."""
     _add_powers(flat, codes, factors, 2.0**120)
+
+
+_IN_C = (peaks, rounded, powers, add_codes, add_e3m0)
 
 
 def add_e4m3(flat: Tensor, codes: Tensor, factors: Tensor) -> None:

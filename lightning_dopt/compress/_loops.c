@@ -8,7 +8,12 @@
 #include <immintrin.h>
 #endif
 
-static const int32_t MAGNITUDE = 0x7FFFFFFF;
+static const int32_t MAGNITUDE = 0x7FFFFFFF, EXPONENT = 0x7F800000;
+
+typedef union {
+    float number;
+    int32_t bits;
+} Word;
 
 /* The largest magnitude of each row, as bits: those of floats without a sign are ordered like the floats, NaN last. */
 void peaks(int64_t rows, int64_t width, const int32_t *x, int32_t *out)
@@ -40,6 +45,34 @@ void add_codes(int64_t rows, int64_t width, float *restrict flat, const int8_t *
         float factor = factors[r];
         for (int64_t i = 0; i < width; i++)
             flat[i] += (float)codes[i] * factor;
+    }
+}
+
+/* factor x, at most 1 in magnitude, rounded to 0 or to a signed power of two from 2^-6; the code of 2^-6 is 1. */
+void powers(int64_t rows, int64_t width, const float *restrict x, const float *restrict factors, int8_t *restrict codes)
+{
+    for (int64_t r = 0; r < rows; r++, x += width, codes += width) {
+        float factor = factors[r];
+        for (int64_t i = 0; i < width; i++) {
+            Word value = {.number = x[i] * factor}, gap = {.bits = value.bits & EXPONENT};
+            float far = 0x1.8p23f * (gap.number < 0x1p-6f ? 0x1p-6f : gap.number); /* so far from zero, adding rounds to a level */
+            value.number = ((value.number + far) - far) * 0x1p-120f;
+            int32_t place = (value.bits & EXPONENT) >> 23;
+            codes[i] = (int8_t)(value.bits < 0 ? -place : place);
+        }
+    }
+}
+
+/* flat += factor sign(code) 2^(|code| - 7), nothing for the code 0 */
+void add_e3m0(int64_t rows, int64_t width, float *restrict flat, const int8_t *restrict codes, const float *restrict factors)
+{
+    for (int64_t r = 0; r < rows; r++, flat += width, codes += width) {
+        float factor = factors[r];
+        for (int64_t i = 0; i < width; i++) {
+            int32_t code = codes[i];
+            Word power = {.bits = (code < 0 ? -code : code) << 23 | (code & ~MAGNITUDE)};
+            flat[i] += power.number * 0x1p120f * factor;
+        }
     }
 }
 

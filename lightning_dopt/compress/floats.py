@@ -311,7 +311,7 @@ class E3M0(FlatCompressor):
         """Quantize the first blocks by compiled loops; returns their number."""
         tile = tile_of(self.block)
         per_tile = 1 if dither is None else tile // self.block
-        rows = fused.rows_of(flat, per_tile * self.block) * per_tile
+        rows = fused.rows_of(flat, per_tile * self.block, fused.powers if dither is None else None) * per_tile
         if rows:
             x, scale = flat[: rows * self.block].view(rows, self.block), scales[:rows]
             factors = peaks(x, scale, None).clamp_(min=SMALLEST_STEP).reciprocal()

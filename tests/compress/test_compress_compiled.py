@@ -116,13 +116,13 @@ def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     used: set[str] = set()
     run = native.run
     monkeypatch.setattr(native, "run", lambda name, *arguments: (used.add(name), run(name, *arguments)))
-    for c in (Int8(64), Int4(64), QSGD(7, 64), Sign(64), Sign(60), DRIVE(), DRIVE(8), TopK(0.01)):
+    for c in (Int8(64), Int4(64), E3M0(64), E3M0(60), QSGD(7, 64), Sign(64), Sign(60), DRIVE(), DRIVE(8), TopK(0.01)):
         for name, x in signals(3 * (1 << 18) + 70_001).items():
             if name != "zeros between" or not isinstance(c, TopK):  # ties
                 same(c, x, 5, *switches)
     for d in (native.LEAST, native.LEAST + 24):  # no short block, and one of whole bytes
         same(Sign(64), signals(d)["gauss"], 5, *switches)
-    assert used == {"peaks", "rounded", "add_codes", "pack_signs", "add_signs", "add_rotated"}
+    assert used == {"peaks", "rounded", "powers", "add_codes", "add_e3m0", "pack_signs", "add_signs", "add_rotated"}
 
 
 def test_without_a_c_compiler_nothing_changes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
