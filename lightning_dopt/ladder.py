@@ -1,7 +1,8 @@
 """The settings among which a plan with ``fit_link`` moves, and the rule that chooses one from measured times.
 
 The model has :data:`FRAGMENTS` fragments, which take turns on the link: one travels while the ranks take the steps of a *turn*.
-A *rung* is a length of the turn and a number of bits. Rungs are ordered by their loss: fewer bits cost less than longer rounds.
+A *rung* is a length of the turn, a number of bits, and how soon a fragment is applied. Rungs are ordered by their loss: fewer bits
+cost less than a later apply or longer rounds.
 """
 
 from __future__ import annotations
@@ -40,20 +41,32 @@ class Rung(NamedTuple):
     """A setting."""
 
     turn: int
-    """Optimizer steps from one fragment to the next, and from the send of a fragment to its apply."""
+    """Optimizer steps from one fragment to the next."""
     bits: int
     """Bits per parameter in a message."""
+    early: bool = False
+    """Whether the turn is long for the device's sake alone, so that the link needs only the shortest turn's steps of it."""
+
+    @property
+    def overlap(self) -> int:
+        """Optimizer steps from the send of a fragment to its apply."""
+        return TURNS[0] if self.early else self.turn
 
     @property
     def options(self) -> dict[str, int]:
         """The arguments of ``slow_link`` that pin it."""
-        return {"sync_every": FRAGMENTS * self.turn, "fragments": FRAGMENTS, "overlap": self.turn, "bits": self.bits}
+        return {"sync_every": FRAGMENTS * self.turn, "fragments": FRAGMENTS, "overlap": self.overlap, "bits": self.bits}
 
     def __str__(self) -> str:
         return f"rounds of {FRAGMENTS * self.turn} steps in {self.bits} bit{'s' * (self.bits > 1)}"
 
 
-RUNGS = tuple(Rung(turn, bits) for turn in TURNS for bits in BITS)
+RUNGS = tuple(
+    Rung(turn, bits, early)
+    for turn in TURNS
+    for early in ((True, False) if TURNS[0] < turn <= LONGEST_FOR_DEVICE else (False,))
+    for bits in BITS
+)
 """Best first."""
 
 
@@ -76,16 +89,16 @@ class Sample(NamedTuple):
     """Forming, packing and applying a message."""
 
 
-def waiting(travel: float, hops: int, turn: int, step: float) -> float:
+def waiting(travel: float, hops: int, overlap: int, step: float) -> float:
     """Return the seconds that ranks wait for a message. Its hops begin at whole steps, as in the engine."""
-    ends = [-(-turn * k // hops) for k in range(hops + 1)]
+    ends = [-(-overlap * k // hops) for k in range(hops + 1)]
     return sum(max(0.0, travel / hops - (last - first) * step) for first, last in pairwise(ends))
 
 
 def excess(rung: Rung, sample: Sample, hops: int = 1, margin: float = 1.0) -> float:
     """Return the seconds that a turn would lose beyond what is tolerated; the rung fits if that is not positive."""
     seconds = rung.turn * sample.step
-    link = waiting(margin * sample.travel * rung.bits, hops, rung.turn, sample.step) - WAITING * seconds - NOISE
+    link = waiting(margin * sample.travel * rung.bits, hops, rung.overlap, sample.step) - WAITING * seconds - NOISE
     if rung.turn >= LONGEST_FOR_DEVICE:
         return link
     device = margin * sample.encoding - ENCODING * seconds - NOISE

@@ -23,6 +23,7 @@ from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.outer.optimizers import Inner
+from lightning_dopt.outer.shaping import Shaping
 from lightning_dopt.schedules import Every, When
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
@@ -109,13 +110,13 @@ class Sync(Part):
         changes = self.outer is not None or not self.codec.exact or self.apply.at_next_send or self.isotropic
         return "delta" if self.what.slot == "parameters" and over_mean and changes else "value"
 
-    def shaping(self, outer: Optimizer | None, inner: Inner) -> tuple[float, float]:
-        """Return the factor on the next message, and the share of it that is levelled; see :meth:`Outer.shaping`."""
-        factor = levelled = 1.0
+    def shaping(self, outer: Optimizer | None, inner: Inner) -> Shaping:
+        """Return what a rank does to its next message; see :meth:`Outer.shaping`."""
+        shaping = Shaping()
         if self.outer is not None and outer is not None and self.signal == "delta":
             signs = isinstance(as_compressor(self.codec)[0], Sign)
-            factor, levelled = self.outer.shaping(outer, inner, self.when.period or 1, signs)
-        return factor, levelled if self.isotropic else 0.0
+            shaping = self.outer.shaping(outer, inner, self.when.period or 1, signs)
+        return shaping if self.isotropic else shaping._replace(levelled=0.0)
 
     @property
     def label(self) -> str:

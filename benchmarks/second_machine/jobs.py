@@ -20,7 +20,7 @@ Batch = tuple[Tensor, Tensor]
 """Inputs and targets."""
 DATA = "DOPT_BENCHMARK_DATA"
 """Variable with the folder of ``tinyshakespeare/input.txt`` and ``cifar10_12k/cifar10_12k.npz``."""
-DISTILGPT2, SMOLLM = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
+DISTILGPT2, SMOLLM, PYTHIA = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct", "EleutherAI/pythia-14m"
 
 
 @dataclass(frozen=True)
@@ -175,6 +175,12 @@ def _distilgpt2(lora: int) -> nn.Module:
     return _Logits(model)
 
 
+def _pythia() -> nn.Module:
+    from transformers import AutoModelForCausalLM
+
+    return _Logits(AutoModelForCausalLM.from_pretrained(PYTHIA).float())
+
+
 def _llama() -> nn.Module:
     return _Logits(architecture.create(SMOLLM, layers=2, width=64, changes={}, attention=None))
 
@@ -202,16 +208,17 @@ _GPT = functools.partial(ByteGPT, n_embd=144, context=64)
 _SMALL_GPT = functools.partial(ByteGPT, n_layer=2, n_head=2, n_embd=64, context=32)
 _SOURCES, _SHORT_SOURCES = functools.partial(_python_sources, 64), functools.partial(_python_sources, 32)
 _LORA, _WHOLE = functools.partial(_distilgpt2, 8), functools.partial(_distilgpt2, 0)
-_LLAMA_TEXT = functools.partial(_shakespeare, SMOLLM)
+_LLAMA_TEXT, _PYTHIA_TEXT = (functools.partial(_shakespeare, tokenizer) for tokenizer in (SMOLLM, PYTHIA))
 
 JOBS = {
     "gpt": Job("the GPT of `make run`", _GPT, _SOURCES, 8, 400, 3e-3),
     "small_gpt": Job("a smaller GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
-    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3),
+    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=3),
     "long_gpt": Job("the smaller GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
     "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
     "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4),
-    "llama": Job("a Llama of `llm/pretrain`", _llama, _LLAMA_TEXT, 3, 300, 6e-3, unseen=True, pretrains=True),
+    "llama": Job("a Llama of `llm/pretrain`", _llama, _LLAMA_TEXT, 3, 300, 6e-3, pretrains=True),
+    "pythia": Job("Pythia-14M, all weights, Shakespeare", _pythia, _PYTHIA_TEXT, 2, 200, 2e-4, unseen=True),
     "vit": Job("a small ViT, CIFAR-10", _vit, _cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
     "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),

@@ -10,8 +10,8 @@ from benchmarks.second_machine.jobs import JOBS
 from benchmarks.tables import Table, stored
 from lightning_dopt.ladder import Rung
 
-ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "small_gpt:4", "small_gpt:8"]
-ROWS += ["long_gpt", "llama", "lora", "vit"]
+ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
+ROWS += ["long_gpt", "pythia", "lora", "vit"]
 COMMAND = "python -m benchmarks.second_machine"
 
 
@@ -21,7 +21,7 @@ def key(job: str, method: str, ranks: int, rate: float, seed: int, rung: Rung) -
 
 
 def _method(method: str, rung: Rung) -> str:
-    return method if method == "ddp" else f"{method} {rung.turn}/{rung.bits}"
+    return method if method == "ddp" else f"{method} {rung.turn}/{rung.bits}{' early' * rung.early}"
 
 
 def rung_key(job: str, ranks: int) -> str:
@@ -73,7 +73,9 @@ def _row(name: str) -> Row:
 
 
 def _table(columns: list[str], rows: list[list[object]]) -> Table:
-    spread = "the mean of three seeds for the smaller GPT on two ranks, the ViT and the ConvNets, else one seed"
+    spread = (
+        "the mean of three seeds for the smaller GPT on two ranks, the ViT, the ResNet and the ConvNets, else one seed"
+    )
     return Table(columns, rows, COMMAND, "CPU", spread)
 
 
@@ -82,11 +84,11 @@ def _jobs(unseen: bool) -> Table:
     for row in (_row(name) for name in ROWS if JOBS[name.partition(":")[0]].unseen == unseen):
         losses = [f"{loss:.3f}" for loss in (row.alone, row.ddp, row.ours)]
         single = None if row.ours_alone is None else f"{row.ours_alone:.3f}"
-        setting = f"{row.rung.options['sync_every']} / {row.rung.bits}"
+        setting = f"{row.rung.options['sync_every']} / {row.rung.overlap} / {row.rung.bits}"
         rows.append(
             [row.title, setting, *losses, f"{row.ours / row.ddp - 1:+.1%}", row.tuned, row.half_and_twice, single]
         )
-    columns = ["job", "steps a round / bits", "one machine", "DDP", "`slow_link`", "against DDP", "at its best rate"]
+    columns = ["job", "round / overlap / bits", "one machine", "DDP", "`slow_link`", "against DDP", "at its best rate"]
     return _table([*columns, "against DDP at half and twice the rate", "one machine with `slow_link`"], rows)
 
 
@@ -105,4 +107,4 @@ def headline() -> Table:
     rows = [_row(name) for name in ("gpt", "llama", "resnet", "vit", "lora", "whole")]
     cells = [[row.title, *(f"{loss:.3f}" for loss in (row.alone, row.ddp, row.ours, row.ours_alone))] for row in rows]
     columns = ["validation loss", "one machine", "two, DDP", "two, `slow_link`", "one, `slow_link`"]
-    return Table(columns, cells, COMMAND, "CPU", "one seed; the mean of three for the ViT")
+    return Table(columns, cells, COMMAND, "CPU", "one seed; the mean of three for the ResNet and the ViT")

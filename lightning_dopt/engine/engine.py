@@ -37,6 +37,7 @@ from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.outer.ramp import inner_kind
+from lightning_dopt.outer.shaping import is_vocabulary
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane
 
@@ -131,7 +132,9 @@ class Engine(EngineState):
         self.means = plan.means(world.size)
         self.mean = MeanReplica(world, self.means)
         state = optimizer_state or _no_state
-        self.inner = InnerOptimizers(optimizers, shards.whole if shards is not None else self.parameters)
+        whole = shards.whole if shards is not None else self.parameters
+        self.inner = InnerOptimizers(optimizers, whole)
+        self._vocabularies = {name for name, parameter in whole.items() if is_vocabulary(parameter.shape)}
         norm = shards.norm if shards is not None else Context.norm
         context = Context(
             world.rank, world.size, self.flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, norm
@@ -183,7 +186,7 @@ class Engine(EngineState):
         self.masks = MaskedGradients(plan, self.parameters, world.size)
         self.masked = self.masks.names
         for lane in (lane for runner in self.runners for lane in runner.lanes):
-            lane.masked = self.masked
+            lane.masked, lane.vocabularies = self.masked, self._vocabularies
         self.fitter = self.fitter_class(build, self.masked) if fits else None
         self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()
@@ -442,9 +445,11 @@ class Engine(EngineState):
             yield from self._compare(step)
         yield from self.schedule.measure(step)  # before the rounds: the distance decides whether they are due
         kept = self.zero_rates.keep()  # outer momentum would move parameters with a learning rate of zero
+        if self.fitter is not None:
+            yield from self.fitter.apply(step)
         fitter = self.fitter if self.fitter is not None and step == self.fitter.next_step else None
         if fitter is not None:
-            yield from fitter.before_send(step)  # first, since it may change the codec of the next message
+            yield from fitter.before_send()  # first, since it may change the codec of the next message
         if self._buffers_first:
             yield from self._average_buffers(step)
         for runner in self.runners:

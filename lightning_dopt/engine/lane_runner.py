@@ -15,7 +15,6 @@ from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.storage import Storage, parts
-from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.optimizers import Inner
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
@@ -41,6 +40,8 @@ class LaneRunner:
 
     masked: Collection[str] = ()
     """Names of parameters with masked gradients: an isotropic change would move their masked elements."""
+    vocabularies: Collection[str] = ()
+    """Names of parameters with a row for each token. The shape of a shard would not tell."""
 
     def __init__(
         self,
@@ -155,10 +156,11 @@ class LaneRunner:
         live, channel = self.lane.live, self.channel
         buffers: list[Tensor] = []
         message, sent = self._message(buffers), None
-        factor, levelled = self.sync.shaping(self.optimizer, self._inner)
-        make_isotropic((field.of(message) for field in self.lane.fields if field.name not in self.masked), levelled)
-        if factor != 1.0:
-            message.mul_(factor)
+        shaping = self.sync.shaping(self.optimizer, self._inner)
+        if shaping.by_tensor:
+            shaping.apply({field.name: field.of(message) for field in self.lane.fields}, self.masked, self.vocabularies)
+        if shaping.factor != 1.0:
+            message.mul_(shaping.factor)
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
         if self.copies_live:

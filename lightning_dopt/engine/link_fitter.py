@@ -34,8 +34,8 @@ class _From(Every):
 class LinkFitter:
     """Changes the schedule, delay and codec of the runners of parameters, on all ranks at the same step.
 
-    At the end of a turn a rank applies the fragment that has travelled, and sends the next. Its times of that turn follow the
-    fragment on the link, and are read when this is applied, so no rank waits for them. A move takes effect between an apply and
+    By the end of a turn a rank has applied the fragment that has travelled, and sends the next. Its times of that turn follow the
+    fragment on the link, and are read a turn later, so no rank waits for them. A move takes effect between an apply and
     the next send, when nothing is in flight.
 
     Args:
@@ -57,7 +57,7 @@ class LinkFitter:
         self._travel = self.world.travel = Travel({runner.label for runner in self.runners})
         self._report: Pending | list[float] | None = None
         self._mark: float | None = None
-        self._times = (0.0, 0.0)
+        self._times, self._applying = (0.0, 0.0), 0.0
         self._codecs = {4: self.runners[0].sync.codec, 1: codec_of(1)}
         self._rung = self.ladder.rung
         self._set_rung()
@@ -77,17 +77,23 @@ class LinkFitter:
         for k, runner in enumerate(self.runners):
             sync = copy.copy(runner.sync)
             sync.when = _From(FRAGMENTS * rung.turn, self.next_step + (k - self.turns) % FRAGMENTS * rung.turn)
-            sync.apply, sync.codec = Delay(rung.turn, sync.apply.merge), self._codecs[rung.bits]
+            sync.apply, sync.codec = Delay(rung.overlap, sync.apply.merge), self._codecs[rung.bits]
             self.builder.replace_sync(runner, sync)
         self._rung = rung
 
+    def apply(self, step: int) -> Comm[None]:
+        """Apply the fragment that has travelled, if this is its step. That is timed as encoding, also in the middle of a turn."""
+        if step == self.next_step - self._rung.turn + self._rung.overlap:
+            began = self._busy_seconds()
+            for runner in self.runners:
+                yield from runner.apply_due(step)
+            self._applying = self._busy_seconds() - began
+
     # ------------------------------------------------------------------ the end of a turn
 
-    def before_send(self, step: int) -> Comm[None]:
-        """Apply the fragment that has travelled, and move to another rung if the shared times call for it."""
-        computing, rung = self._lap(), self._rung
-        for runner in self.runners:
-            yield from runner.apply_due(step)
+    def before_send(self) -> Comm[None]:
+        """Move to another rung if the shared times call for it."""
+        computing, rung = max(0.0, self._lap() - self._applying), self._rung
         yield from self._observe()
         self._times = (self._travel.take() / rung.bits, computing / rung.turn)
         if self.turns == 1:  # one round trip, once: on a slow link a second message in four bits would cost far more
@@ -105,7 +111,7 @@ class LinkFitter:
         if not any(lane.flights for runner in self.runners for lane in runner.lanes):
             self._travel.take()  # a plain average after written weights says nothing about a rung
         self.turns, self.next_step = self.turns + 1, step + self._rung.turn
-        self._share(self._lap())
+        self._share(self._lap() + self._applying)
 
     def _lap(self) -> float:
         """Return the seconds since the last call, without waiting for other ranks; 0 at the first."""

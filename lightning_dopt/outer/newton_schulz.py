@@ -18,7 +18,7 @@ _TILE = 2**20
 """Elements of scratch at a time, unless one Gram matrix has more."""
 
 
-def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0) -> None:
+def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool = False) -> None:
     """Replace each matrix ``D = U S V^T``, in place, by a multiple of ``O = U p(S) V^T``, where ``p(S)`` is about 1.
 
     The result has the norm ``|D| cos(D, O)^w`` with ``w = min(1, FEW / |O|^2)``. So a matrix with many directions keeps its norm,
@@ -30,6 +30,7 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0) -> None:
     Args:
         tensors: Contiguous, on one device and of one dtype.
         share: Weight of that result in a mix with the matrix as it was.
+        project: Whether ``w`` is 1, however many directions a matrix has.
     """
     by_side: dict[int, list[Tensor]] = {}
     for tensor in tensors if share else ():
@@ -41,7 +42,7 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0) -> None:
         count = max(1, _TILE // side**2)
         for first in range(0, len(matrices), count):
             batch = matrices[first : first + count]
-            factors = _factors(torch.stack([tall.T @ tall for tall in batch])).mul_(share)
+            factors = _factors(torch.stack([tall.T @ tall for tall in batch]), project).mul_(share)
             factors.diagonal(dim1=1, dim2=2).add_(1.0 - share)
             for tall, factor in zip(batch, factors, strict=True):
                 _multiply(tall, factor)
@@ -57,7 +58,7 @@ def _is_matrix(shape: torch.Size) -> bool:
     return len(shape) > 1 and 1 < shape[0] < shape.numel()
 
 
-def _factors(gram: Tensor) -> Tensor:
+def _factors(gram: Tensor, project: bool) -> Tensor:
     """Return ``Q`` for each ``D^T D`` of a batch, so that ``D Q`` is the result.
 
     The iterations run on the Gram matrix, which is smaller than ``D`` unless that is square.
@@ -79,7 +80,8 @@ def _factors(gram: Tensor) -> Tensor:
     square.clamp_(min=tiny)
     energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
     cosine = overlap / (energy * square).sqrt()
-    return factor.mul_((energy / square).sqrt() * cosine.clamp_(min=0.0) ** (FEW / square).clamp_(max=1.0))
+    exponent = 1.0 if project else (FEW / square).clamp_(max=1.0)
+    return factor.mul_((energy / square).sqrt() * cosine.clamp_(min=0.0) ** exponent)
 
 
 def _multiply(tall: Tensor, factor: Tensor) -> None:

@@ -15,6 +15,7 @@ from lightning_dopt._utils.identity import described
 from lightning_dopt._utils.part import Part
 from lightning_dopt.optim import delayed_nesterov
 from lightning_dopt.optim.stale_momentum import StaleMomentum
+from lightning_dopt.outer.shaping import Shaping
 
 Inner = Literal["sgd", "adam", "muon"]
 """Kinds of inner optimizers: steps that follow the size of gradients, that are normalized, or that are orthogonalized."""
@@ -45,8 +46,8 @@ class Outer(Part, ABC):
             replicas: Their number if it is fixed and their optimizers normalize gradients, else 1.
         """
 
-    def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> tuple[float, float]:
-        """Return the factor on the change that a rank sends next, and the share of it that an isotropic sync levels.
+    def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> Shaping:
+        """Return what a rank does to the change that it sends next.
 
         Args:
             optimizer: From :meth:`build`.
@@ -54,7 +55,7 @@ class Outer(Part, ABC):
             sync_every: Steps of the round.
             signs: Whether only signs are sent.
         """
-        return 1.0, 1.0
+        return Shaping()
 
     def as_sgd(self) -> tuple[float, float, bool] | None:
         """Return learning rate, momentum and Nesterov flag if the steps are those of SGD, else ``None``; for stability checks."""

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from torch.optim import Optimizer
 
 from lightning_dopt.outer.optimizers import Inner, Nesterov
+from lightning_dopt.outer.shaping import Shaping
 
 ROUNDS = 16
 """Length of the ramp."""
@@ -17,6 +18,8 @@ MUON = 0.5
 """Muon's factor. Its steps are level already, and lose little in a mean: the gain is then 1.2."""
 SIGNS = 1.3
 """Further factor for messages of one bit, which carry only a part of the change."""
+VOCABULARY = 1.7
+"""With Adam, the gain of a vocabulary's matrix after the ramp, as a multiple of ``lr``: 1.2 for two replicas."""
 
 
 def inner_kind(optimizers: Sequence[Optimizer]) -> Inner:
@@ -40,6 +43,9 @@ class ScaledNesterov(Nesterov):
     the number of replicas may change. With Adam, rounds of more than 8 steps raise ``lr`` as their root, by up to 30 %, which makes
     up for their delay; signs raise it by another 30 %. SGD would diverge, so it gets none of these.
 
+    With Adam, a matrix with a row for each token of a vocabulary gets a gain of about ``sqrt(n)`` and no more. Most of its rows are
+    in no batch, and Adam pushes these down at its full rate on all replicas alike; a larger gain makes rare tokens too unlikely.
+
     Senders apply all factors to their own changes (``signal="delta"``), so anchors stay equal whatever each rank trains with.
 
     Args:
@@ -61,10 +67,14 @@ class ScaledNesterov(Nesterov):
             group["rounds"] = group.get("rounds", 0) + 1
             group["momentum"] = momentum * min(1.0, group["rounds"] / ROUNDS)
 
-    def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> tuple[float, float]:
+    def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> Shaping:
         """See :meth:`Outer.shaping`."""
         progress = min(1.0, (optimizer.param_groups[0].get("rounds", 0) + 1) / ROUNDS)
         first, last = 1.0 / self.lr, MUON if inner == "muon" else 1.0
         if inner == "adam":
             first, last = FIRST_STEP * first, min(math.sqrt(max(sync_every, 8) / 8), 1.3) * (SIGNS if signs else 1.0)
-        return first + (last - first) * progress, 0.0 if inner == "muon" else 0.5 + 0.5 * progress
+        factor = first + (last - first) * progress
+        # The second term takes back the gain that the momentum will add.
+        vocabulary = (first + (VOCABULARY - first) * progress) * (1.0 - self.momentum * progress)
+        levelled = 0.0 if inner == "muon" else 0.5 + 0.5 * progress
+        return Shaping(factor, levelled, vocabulary / factor if inner == "adam" else 1.0)

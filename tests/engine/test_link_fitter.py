@@ -11,6 +11,7 @@ from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.forecast.closed_form import closed_form, settled
+from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.ladder import RUNGS, Ladder, Rung, Sample, codec_of, excess
 from lightning_dopt.outer.newton_schulz import make_isotropic
 
@@ -51,20 +52,20 @@ def set_link(run, link):
         world.clock.link = link
 
 
-def by_hand(n, momentum, sends):
+def by_hand(n, momentum, sends, overlap=None):
     """The method with one list for each thing; ``sends`` has the step and the bits of each turn."""
     x, error = torch.zeros(n, 4, 32, 32), torch.zeros(n, 4, 32, 32)
     anchor, velocity = torch.zeros(4, 32, 32), torch.zeros(4, 32, 32)
     order, flight = [0, 2, 1, 3], None  # the halves of two fragments
     for step in range(1, max(sends) + 1):
         x -= 0.02 * (x - TARGETS[:n])
-        if step not in sends:
-            continue
-        if flight is not None:
+        if flight is not None and (step in sends if overlap is None else step - overlap in sends):
             k, mean, sent, ramp = flight
             velocity[k] = ramp * momentum * velocity[k] + mean
             anchor[k] -= 0.7 * (mean + ramp * momentum * velocity[k])
             x[:, k] += anchor[k] - sent
+        if step not in sends:
+            continue
         turn = sorted(sends).index(step)
         k, codec, ramp = order[turn % 4], codec_of(sends[step]), min(1, (turn // 4 + 1) / 16)
         changes, level = anchor[k] - x[:, k], anchor[k] - x[:, k]
@@ -95,6 +96,32 @@ def test_after_the_first_message_it_takes_what_a_slow_link_carries():
     assert_near(weights(run), by_hand(2, 0.7, {2: 4} | dict.fromkeys(range(4, 29, 3), 1)))
     waited = run.worlds[0].clock.stall_s
     assert run.run(100).worlds[0].clock.stall_s == waited == pytest.approx(544 * 8 / 2000 + 0.01 - 2 * STEP)
+
+
+@pytest.mark.parametrize(
+    ("link", "rung"),
+    [(FAST, Rung(4, 4, True)), (dopt.Link(mbit=0.008), Rung(4, 1, True)), (dopt.Link(mbit=0.0018), Rung(4, 1))],
+)
+def test_a_slow_device_applies_a_fragment_as_early_as_the_link_allows(link, rung, monkeypatch):
+    def slowly(lane, step):
+        lane.channel.world.clock.now += 0.05
+        yield from apply(lane, step)
+
+    apply, samples, observe = LaneRunner.apply, [], Ladder.observe
+    monkeypatch.setattr(LaneRunner, "apply", slowly)
+    monkeypatch.setattr(Ladder, "observe", lambda *given, **named: (samples.append(given[1]), observe(*given, **named)))
+    run = simulation(link).run(200)
+    assert rungs(run) == {rung} == {settled(plans.slow_link(), 2, SHAPES, link, STEP, 0.05)}
+    assert samples[-1][1:] == pytest.approx((STEP, 0.05))
+    waited = run.worlds[0].clock.stall_s
+    assert run.run(100).worlds[0].clock.stall_s == waited
+
+
+def test_an_early_apply_equals_the_method_by_hand():
+    run = simulation()
+    for engine in run.engines:
+        engine.fitter.restart(0, RUNGS.index(Rung(4, 4, True)))
+    assert_near(weights(run.run(40)), by_hand(2, 0.7, dict.fromkeys(range(4, 41, 4), 4), overlap=2))
 
 
 def test_a_site_counts_as_one_replica_and_its_message_has_the_whole_turn():
@@ -155,10 +182,11 @@ def test_forecasts_know_the_ladder(link):
     assert closed_form(plan, 2, SHAPES, link, STEP).seconds_per_step <= 1.04 * STEP
 
 
-@pytest.mark.parametrize("rung", [Rung(2, 4), Rung(6, 1)])
+@pytest.mark.parametrize("rung", [Rung(2, 4), Rung(4, 4, True), Rung(6, 1)])
 def test_the_options_of_a_rung_pin_it(rung):
     run = simulation(FAST, **rung.options).run(8 * rung.turn)
     assert run.engines[0].fitter is None
+    assert run.engines[0].runners[0].sync.apply.delay == rung.overlap
     assert run.bytes[0] == 5 * {4: 544, 1: 136}[rung.bits]
 
 
@@ -206,8 +234,8 @@ def test_one_validation_is_not_taken_for_long_steps():
 
 
 def test_a_slow_device_lengthens_rounds_up_to_a_limit():
-    assert moves([Sample(0.001, 0.1, 0.012)] * 500) == [Rung(3, 4)]
-    assert moves([Sample(0.001, 0.1, 0.5)] * 500) == [Rung(4, 4)]
+    assert moves([Sample(0.001, 0.1, 0.012)] * 500) == [Rung(3, 4, True)]
+    assert moves([Sample(0.001, 0.1, 0.5)] * 500) == [Rung(4, 4, True)]
 
 
 def test_toy_models_stay_on_the_first_rung():
@@ -228,7 +256,7 @@ def test_a_link_that_favors_short_messages_causes_no_flapping():
         seconds = 0.13 * ladder.rung.bits - 0.06  # the first 60 ms of a message pass at once
         ladder.observe(Sample(seconds / ladder.rung.bits, 0.1, 0.014))
         seen |= {ladder.rung} if turn > 20 else set()
-    assert seen == {Rung(4, 1)}
+    assert seen == {Rung(4, 1, True)}
 
 
 def test_other_plans_are_refused():

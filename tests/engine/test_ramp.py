@@ -8,6 +8,7 @@ from lightning_dopt.ladder import codec_of
 from lightning_dopt.outer import ScaledNesterov
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.ramp import inner_kind
+from lightning_dopt.outer.shaping import Shaping
 
 TARGETS = torch.randn(9, 12, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
@@ -66,7 +67,39 @@ def test_it_equals_the_rule_by_hand_through_the_ramp_and_beyond(kind, n, steps, 
 @pytest.mark.parametrize(("kind", "bits", "factor"), [("adam", 1, 1.3), ("adam", 4, 1.0), ("sgd", 1, 1.0)])
 def test_signs_count_for_more_with_adam(kind, bits, factor):
     lane = simulation(kind, 2, 1, codec_of(bits)).run(16).engines[0].runners[0].lanes[0]
-    assert lane.sync.shaping(lane.optimizer, kind) == pytest.approx((factor, 1.0))
+    assert lane.sync.shaping(lane.optimizer, kind) == pytest.approx(
+        (factor, 1.0, 0.51 / factor if kind == "adam" else 1)
+    )
+
+
+@pytest.mark.parametrize(
+    ("kind", "n", "gain", "others"),
+    [("adam", 2, 1.19, 7 / 3), ("adam", 8, 2.38, 14 / 3), ("sgd", 2, 7 / 3, 7 / 3), ("muon", 2, 7 / 6, 7 / 6)],
+)
+def test_with_adam_a_vocabulary_gets_no_more_gain_than_the_mean_takes(kind, n, gain, others):
+    def start(rank):
+        return {"tokens": torch.zeros(30_000, 1), "narrower": torch.zeros(29_999, 1), "bias": torch.zeros(30_000)}
+
+    def backward(rank, parameters, step):
+        for parameter in parameters.values():
+            parameter.grad = -torch.ones_like(parameter)
+
+    run = dopt.Simulation(dopt.Plan([dopt.Sync(outer=ScaledNesterov())]), n, start, backward, OPTIMIZERS[kind]).run(60)
+    before = {name: float(run.stacked(name).mean()) for name in start(0)}
+    run.run(1)
+    speeds = [(float(run.stacked(name).mean()) - at) / 0.01 for name, at in before.items()]
+    assert speeds == pytest.approx([gain, others, others], rel=2e-3)
+
+
+def test_a_vocabulary_becomes_its_projection_on_the_level_matrix_and_others_keep_their_norm():
+    generator = torch.Generator().manual_seed(0)
+    change = 0.2 * torch.randn(30_000, 64, generator=generator) + torch.randn(64, generator=generator).sign()
+    changes = {name: change.clone() for name in ("tokens", "other", "masked tokens")}
+    Shaping(on_vocabulary=0.5).apply(changes, {"masked tokens"}, {"tokens", "masked tokens"})
+    level = changes["other"] / changes["other"].norm()
+    torch.testing.assert_close(changes["tokens"], 0.5 * (change * level).sum() * level, rtol=1e-3, atol=1e-4)
+    assert changes["other"].norm() > 0.9 * change.norm() > 4 * changes["tokens"].norm()
+    assert torch.equal(changes["masked tokens"], 0.5 * change)
 
 
 def test_the_kinds_of_inner_optimizers():

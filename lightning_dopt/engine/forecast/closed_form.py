@@ -115,7 +115,7 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
 def _on_rung(plan: Plan, rung: Rung) -> Plan:
     """Return a plan with ``fit_link`` as it runs on a rung, with fragments of about the same sizes."""
     last, period = plan.syncs[-1], FRAGMENTS * rung.turn
-    common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.turn, last.apply.merge)}
+    common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.overlap, last.apply.merge)}
     turns = [
         Sync(
             **common | {"when": Every(period, p * rung.turn), "what": Fragment(p, FRAGMENTS, "balanced", optional=True)}

@@ -134,6 +134,19 @@ def test_two_nodes_equal_two_replicas() -> None:
     assert found["demo"][1] == STEPS * sum(map(DCTTopK(2 / 16, 4, least=2).payload_bytes, shapes))
 
 
+def test_a_vocabulary_is_known_by_its_whole_shape() -> None:
+    def job(rank: int) -> Any:
+        mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("nodes", "data_parallel"))
+        net = torch.nn.Sequential(torch.nn.Embedding(30_000, 2), torch.nn.Linear(2, 2))
+        fsdp.fully_shard(net, mesh=mesh["data_parallel"])
+        world = ProcessGroupWorld(group=mesh.get_group("nodes"))
+        engine = ShardEngine(plans.slow_link(8), net, world, optimizers=[adam(net.parameters())])
+        engine.close()
+        return engine.runners[0].lanes[0].vocabularies
+
+    assert on_ranks(job, 2) == [{"0.weight"}] * 2
+
+
 @pytest.mark.parametrize(("name", "label"), [("demo", "gradients"), ("diloco", "parameters")])
 def test_resume_is_exact(name: str, label: str) -> None:
     """Each rank's momentum is saved, and its own weights where nodes differ between two rounds."""

@@ -12,6 +12,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.outer import ScaledNesterov
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, HubSimulation, LocalSteps, StepWeights
 from lightning_dopt.strategies.sites.runtime import closing, trees
 from lightning_dopt.strategies.sites.runtime.client import Checksum
@@ -43,7 +44,7 @@ PLANS = {
 }
 
 
-def simulated(plan, n, steps, tensors=start):
+def simulated(plan, n, steps, tensors=start, optimizer=torch.optim.SGD):
     """The anchors of the engine, with gathered messages."""
 
     def backward(rank, replica, step):
@@ -51,7 +52,7 @@ def simulated(plan, n, steps, tensors=start):
             tensor.grad = gradient(rank, name, tensor.detach(), step)
 
     gathered = dopt.Plan([dopt.Sync(**sync.arguments() | {"transport": "all_gather"}) for sync in plan])
-    simulation = dopt.Simulation(gathered, n, lambda _: tensors(), backward, lambda ps: torch.optim.SGD(ps, lr=0.1))
+    simulation = dopt.Simulation(gathered, n, lambda _: tensors(), backward, lambda ps: optimizer(ps, lr=0.1))
     engine = simulation.run(steps).engines[0]
     return {f.name: f.of(lane.anchor) for runner in engine.runners for lane in runner.lanes for f in lane.lane.fields}
 
@@ -88,6 +89,23 @@ def test_three_sites_equal_the_simulation_bit_for_bit(name):
     run_virtually(run.together(3))
     torch.testing.assert_close(kept, simulated(PLANS[name], 3, 15), rtol=0, atol=0)
     agree(run)
+
+
+@pytest.mark.parametrize("isotropic", [True, False])
+def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic):
+    def tensors():
+        return start({"tokens": (30_000, 2), "h.0.w": (8, 6)})
+
+    def like_adam(parameters, lr):
+        return torch.optim.SGD([{"params": parameters, "eps": 0.0}], lr)
+
+    plan = dopt.Plan([dopt.Sync(dopt.Every(2), outer=ScaledNesterov(), isotropic=isotropic)])
+    run = Run(plan, 8, tensors=tensors, piece_elements=1 << 14)
+    for fragment in run.layout.fragments:
+        fragment.inner = "adam"
+    kept = anchors_at(run, 7)
+    run_virtually(run.together(2))
+    torch.testing.assert_close(kept, simulated(plan, 2, 7, tensors, like_adam))
 
 
 @pytest.mark.parametrize(

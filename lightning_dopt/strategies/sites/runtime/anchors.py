@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.compress.memory import as_compressor
-from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.outer.shaping import Shaping, is_vocabulary
 
 from . import pretrained, trees
 from .client import DamagedError
@@ -94,13 +94,13 @@ class Anchor:
         messages, square = {}, 0.0
         memory = None if offer.written else self._memory
         is_tail = offer.reached < offer.step  # the last change of a run is averaged as it is
-        factor, share = 1.0, 0.0
+        shaping = Shaping(levelled=0.0)
         if not (offer.written or is_tail):  # the options of the optimizer stay in memory when its state is offloaded
-            factor, share = self.fragment.sync.shaping(self._optimizer, self.fragment.inner)
-        levelled = self._levelled(live, share) if share else None
+            shaping = self.fragment.sync.shaping(self._optimizer, self.fragment.inner)
+        shaped = self._shaped(live, shaping) if shaping.by_tensor else None
         for piece in (piece.of(offer) for piece in self.fragment.pieces):
-            values = self.signal(piece, live, offer.written) if levelled is None else next(levelled)
-            values = values if factor == 1.0 else values.mul_(factor)
+            values = self.signal(piece, live, offer.written) if shaped is None else next(shaped)
+            values = values if shaping.factor == 1.0 else values.mul_(shaping.factor)
             state = {name: residual[piece.start : piece.stop] for name, residual in self.residuals.items()}
             if memory is not None:
                 values = memory.load(values, state)
@@ -114,15 +114,16 @@ class Anchor:
             piece.release()
         return messages, square
 
-    def _levelled(self, live: Tensor, share: float) -> Iterator[Tensor]:
-        """Yield the isotropic change piece by piece. One tensor at a time is held, and no second vector."""
+    def _shaped(self, live: Tensor, shaping: Shaping) -> Iterator[Tensor]:
+        """Yield the change piece by piece, shaped but for the common factor. Only one tensor at a time is held."""
         fields, ready = iter(self.fragment.fields), live.new_empty(0)
         for piece in self.fragment.pieces:
             parts, missing = [ready], piece.stop - piece.start - len(ready)
             while missing > 0:
                 field = next(fields)
                 change = field.of(self.values) - field.of(live)
-                make_isotropic([] if field.name in self.fragment.masked else [change], share)
+                vocabularies = [field.name] if is_vocabulary(field.shape) else []
+                shaping.apply({field.name: change}, self.fragment.masked, vocabularies)
                 parts.append(change.flatten())
                 missing -= field.numel
             cut = len(parts[-1]) + missing
