@@ -119,6 +119,7 @@ class _Pool:
 
     def __init__(self, n: int) -> None:
         self.folder = tempfile.mkdtemp(prefix="ranks")
+        self.test: str | None = None
         context = get_context("fork")
         ends = [context.Pipe() for _ in range(n)]
         self.pipes = [end[0] for end in ends]
@@ -186,13 +187,18 @@ def ranks() -> Iterator[Callable[..., list[Any]]]:
     The function must be importable by name (module level), arguments and results picklable. Every call gets a fresh
     :class:`ProcessGroupWorld`. If a rank raises, or does not answer in time, the ranks are killed and the test fails
     with that rank's traceback; the next call starts new ones. They end with the test file, because a thread of
-    each gloo group wakes up every 10 ms, even without messages.
+    each gloo group wakes up every 10 ms, even without messages; for the same reason a test gets new ones if earlier
+    tests have left many groups behind.
     """
     pools: dict[int, _Pool] = {}
 
     def call(function: Callable[..., Any], n: int = 4, *args: Any, timeout: float = 60.0) -> list[Any]:
+        test = os.environ.get("PYTEST_CURRENT_TEST")
+        if n in pools and pools[n].test != test and len(os.listdir(f"/proc/{pools[n].processes[0].pid}/task")) > 40:
+            pools.pop(n).close()
         if n not in pools:
             pools[n] = _Pool(n)
+        pools[n].test = test
         try:
             return pools[n].run(function, args, timeout)
         except BaseException:
