@@ -129,9 +129,6 @@ PER_STEP = Measured(0.0, 0.1, 0.25, "`benchmarks.second_machine`, `benchmarks.st
 PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs; no benchmark repeats them")
 """The same for each further step."""
 
-_SIGNS = 0.55
-"""Added to the upper end of :data:`PER_STEP` for one bit: a narrow Llama with a large vocabulary lost that much."""
-
 _UNSEEN = 0.005
 """What ``slow_link`` may lose in a job that is unlike the measured ones."""
 
@@ -195,7 +192,6 @@ def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int) -
     length = sync_every * (1.5 if bits == 1 else 1.0)
     early, late = min(length, 24) / steps, max(0.0, length - 24) / steps
     low, likely, high = (a * early + b * late for a, b in zip(PER_STEP.range, PER_LATE_STEP.range, strict=True))
-    high += _SIGNS * early if bits == 1 else 0.0
     many, measured = _in_long_runs(n, parameters), _in_long_runs(min(n, 8), parameters)
     return Loss(low, likely + many.likely - measured.likely + _UNSEEN, high + many.high + 2 * _UNSEEN)
 
