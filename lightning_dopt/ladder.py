@@ -1,8 +1,8 @@
 """The settings among which a plan with ``fit_link`` moves, and the rule that chooses one from measured times.
 
 The model has :data:`FRAGMENTS` fragments, which take turns on the link: one travels while the ranks take the steps of a *turn*.
-A *rung* is a length of the turn, a number of bits, and how soon a fragment is applied. Rungs are ordered by their loss: fewer bits
-cost less than a later apply or longer rounds.
+A *rung* is a length of the turn, a number of bits, and how soon a fragment is applied. Rungs are ordered by their loss: a later
+apply costs less than fewer bits, and fewer bits less than longer rounds.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Rung(NamedTuple):
 RUNGS = tuple(
     Rung(turn, bits, early)
     for turn in TURNS
-    for early in ((True, False) if TURNS[0] < turn <= LONGEST_FOR_DEVICE else (False,))
     for bits in BITS
+    for early in ((True, False) if TURNS[0] < turn <= LONGEST_FOR_DEVICE else (False,))
 )
 """Best first."""
 

@@ -100,7 +100,12 @@ def test_after_the_first_message_it_takes_what_a_slow_link_carries():
 
 @pytest.mark.parametrize(
     ("link", "rung"),
-    [(FAST, Rung(4, 4, True)), (dopt.Link(mbit=0.008), Rung(4, 1, True)), (dopt.Link(mbit=0.0018), Rung(4, 1))],
+    [
+        (FAST, Rung(4, 4, True)),
+        (dopt.Link(mbit=0.008), Rung(4, 4)),
+        (dopt.Link(mbit=0.004), Rung(4, 1, True)),
+        (dopt.Link(mbit=0.0018), Rung(4, 1)),
+    ],
 )
 def test_a_slow_device_applies_a_fragment_as_early_as_the_link_allows(link, rung, monkeypatch):
     def slowly(lane, step):
