@@ -465,6 +465,10 @@ def tied_and_unused(run: Run) -> LightningModule:
             self.tied, self.unused = self.net[0], nn.Linear(3, 3)
 
     module = Tied()
+    if (
+        run.subject.family == "zeroth order"
+    ):  # without gradients nothing shows that a weight is unused, as its page says
+        module.unused.requires_grad_(False)
     before = module.unused.weight.detach().clone()
     run.fit(module)
     assert torch.equal(before, whole(module.unused.weight))

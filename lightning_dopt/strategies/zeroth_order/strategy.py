@@ -51,6 +51,7 @@ class ZerothOrderStrategy(HasUpdates):
 
     For fine-tuning where memory or the link allows nothing else: training takes the memory of inference. Each step moves along
     random directions only, so it learns less than a step with gradients, and the less the more weights are trained.
+    Weights on which the loss does not depend move, too, so freeze them.
 
     Learning rate, weight decay and schedule are those of the module's optimizer, ``torch.optim.SGD`` without momentum.
     ``training_step`` is called twice for each direction, without autograd. All ranks start and stay with equal weights.
