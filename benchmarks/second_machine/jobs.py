@@ -218,7 +218,7 @@ JOBS = {
     "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
     "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4),
     "llama": Job("a Llama of `llm/pretrain`", _llama, _LLAMA_TEXT, 3, 300, 6e-3, pretrains=True),
-    "pythia": Job("Pythia-14M, all weights, Shakespeare", _pythia, _PYTHIA_TEXT, 2, 200, 2e-4, unseen=True),
+    "pythia": Job("Pythia-14M, all weights, Shakespeare", _pythia, _PYTHIA_TEXT, 2, 200, 2.5e-5, unseen=True),
     "vit": Job("a small ViT, CIFAR-10", _vit, _cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
     "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
