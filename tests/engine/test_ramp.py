@@ -102,6 +102,15 @@ def test_a_vocabulary_becomes_its_projection_on_the_level_matrix_and_others_keep
     assert torch.equal(changes["masked tokens"], 0.5 * change)
 
 
+@pytest.mark.parametrize(("levelled", "of_kernels"), [(0.0, 0.0), (0.5, 1.0)])
+def test_kernels_are_levelled_in_full_from_the_start(levelled, of_kernels):
+    changes = {"matrix": TARGETS.flatten(1).clone(), "experts": TARGETS.clone(), "kernel": TARGETS[..., None].clone()}
+    Shaping(levelled=levelled).apply(changes, (), ())
+    make_isotropic([level := TARGETS.clone()])
+    for change, share in zip(changes.values(), (levelled, levelled, of_kernels), strict=True):
+        torch.testing.assert_close(change.view_as(TARGETS), TARGETS.lerp(level, share))
+
+
 def test_the_kinds_of_inner_optimizers():
     matrix = [torch.zeros(2, 2, requires_grad=True)]
     sgd, adam = torch.optim.SGD(matrix, 0.1), torch.optim.AdamW(matrix)
