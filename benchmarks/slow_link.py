@@ -15,6 +15,7 @@ from matplotlib.figure import Figure
 from benchmarks import tables
 from benchmarks.support import whole_runs
 from benchmarks.support.whole_runs import ROOT, Result, duration, megabytes
+from lightning_dopt.ladder import FRAGMENTS, Rung
 from benchmarks.tables import Table
 
 MBIT, STEPS = 20.0, 400
@@ -87,7 +88,8 @@ def links() -> Table:
     silent = median(run["step_seconds"] for run in repeats.pop("no communication"))
     rows = []
     for link, runs in repeats.items():
-        rungs = ", ".join(f"{4 * turn}/{bits} from {step}" for step, turn, bits in runs[0]["rungs"][1:])
+        moves = [(step, Rung(*rung)) for step, *rung in runs[0]["rungs"][1:]]
+        rungs = ", ".join(f"{FRAGMENTS * rung.turn}/{rung.overlap}/{rung.bits} from {step}" for step, rung in moves)
         ratios = ", ".join(f"{run['step_seconds'] / silent:.2f}" for run in runs)
         losses = ", ".join(f"{_loss(run):.3f}" for run in runs)
         kept = ", ".join(f"{(alone - _loss(run)) / (alone - ddp):.0%}" for run in runs)
@@ -97,12 +99,12 @@ def links() -> Table:
         "steps against no communication",
         "loss",
         "share of DDP's gain",
-        "steps a round / bits, first run",
+        "round / overlap / bits, first run",
     ]
     spread = (
         f"each figure is one run; one machine ends at {alone:.3f} and DDP at {ddp:.3f}, each at the best of three rates"
     )
-    return Table(columns, rows, COMMAND, f"{TWO_NODES}, with other jobs at the lowest priority", spread)
+    return Table(columns, rows, COMMAND, f"{TWO_NODES}, without other load", spread)
 
 
 def picture(results: dict[str, Result]) -> Figure:

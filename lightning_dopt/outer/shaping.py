@@ -35,7 +35,7 @@ class Shaping(NamedTuple):
         free = {name: change for name, change in changes.items() if name not in masked}
         others = [change for name, change in free.items() if name not in vocabularies]
         make_isotropic((change for change in others if change.dim() <= 3), self.levelled)
-        # A smaller share at the start suits trained transformers; a trained ResNet ended 2 % higher with it.
+        # A smaller share at the start suits trained transformers; a trained ResNet ended 1 % higher with it.
         make_isotropic((change for change in others if change.dim() > 3), float(self.levelled > 0.0))
         # The rows of absent tokens all move one way. With the whole norm, the size of that would go to every other direction.
         make_isotropic((change for name, change in free.items() if name in vocabularies), self.levelled, project=True)
