@@ -15,8 +15,8 @@ from matplotlib.figure import Figure
 from benchmarks import tables
 from benchmarks.support import whole_runs
 from benchmarks.support.whole_runs import ROOT, Result, duration, megabytes
-from lightning_dopt.ladder import FRAGMENTS, Rung
 from benchmarks.tables import Table
+from lightning_dopt.ladder import FRAGMENTS, Rung
 
 MBIT, STEPS = 20.0, 400
 RESULTS = ROOT / "docs" / "_data" / "results" / "slow_link.json"
