@@ -49,11 +49,16 @@ def test_no_two_names_have_a_common_spelling():
 
 @examples(60)
 @given(option=st.sampled_from(list(KINDS)), name=st.text(max_size=12))
+@example(option="codec", name="NONE")
+@example(option="topology", name="none")
 def test_any_other_text_is_refused_in_one_line(option, name):
     if find(name, _names.known(KINDS[option])) is not None:
         return
     with pytest.raises(ValueError, match=rf"^Sync\({option}=[^\n]*$"):
         Sync(**{option: name})
+    if name.lower() == "none":  # a command line has no other way to say None
+        assert spelled_out(option, name) == ("lightning_dopt.compress.dense.Identity" if option == "codec" else None)
+        return
     try:
         assert spelled_out(option, name) == name  # left to jsonargparse, as a class path
     except BadInputError as error:
