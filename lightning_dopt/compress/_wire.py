@@ -39,7 +39,7 @@ class FlatCompressor(Compressor):
         """See :meth:`Compressor.encode`; the values are rounded to float32 first."""
         if x.numel() == 0:
             return torch.empty(0, dtype=torch.uint8, device=x.device)
-        flat = _vector(x)
+        flat = _vector(x).contiguous()  # every second element of a storage is a vector, too
         return self.pack(flat if flat.dtype == torch.float32 else flat.float(), seed)
 
     def decode_add(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:

@@ -33,6 +33,7 @@ def laid_out(values, order, step, offset):
 @examples(12)
 @example(x=torch.ones(2)[::2], seed=0)
 @example(x=torch.ones(0)[::2], seed=0)
+@example(x=torch.randn(2048, generator=torch.Generator().manual_seed(0))[::2], seed=0)
 @given(x=tensors(), seed=st.integers(0, 2**62))
 def test_a_message_depends_on_values_alone_and_decodes_into_any_layout(compressor, x, seed):
     before = x.clone(memory_format=torch.contiguous_format)
