@@ -93,10 +93,10 @@ def _new_interpreter(path: bytes, args: Sequence[str], keep: Sequence[int]) -> i
     pid = os.fork()
     if pid:
         return pid
-    start = 3
-    for end in [*sorted(keep), os.sysconf("SC_OPEN_MAX")]:
-        os.closerange(start, end)
-        start = end + 1
+    # Not closed: objects of this process still have their numbers, and would use or close the next files that get them.
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, nothing, *keep}:
+        os.dup2(nothing, number, inheritable=False)
     sys.modules["__main__"] = ModuleType("__main__")
     sys.argv = ["-c", "--multiprocessing-fork"]
     code: Any = 1
