@@ -213,7 +213,7 @@ _LLAMA_TEXT, _PYTHIA_TEXT = (functools.partial(_shakespeare, tokenizer) for toke
 JOBS = {
     "gpt": Job("the GPT of `make run`", _GPT, _SOURCES, 8, 400, 3e-3),
     "small_gpt": Job("a smaller GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
-    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=3),
+    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=6),
     "long_gpt": Job("the smaller GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
     "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
     "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4),

@@ -73,9 +73,7 @@ def _row(name: str) -> Row:
 
 
 def _table(columns: list[str], rows: list[list[object]]) -> Table:
-    spread = (
-        "the mean of three seeds for the smaller GPT on two ranks, the ViT, the ResNet and the ConvNets, else one seed"
-    )
+    spread = "the mean of six seeds for the ResNet, of three for the smaller GPT on two ranks, the ViT and the ConvNets, else one seed"
     return Table(columns, rows, COMMAND, "CPU", spread)
 
 
@@ -107,4 +105,4 @@ def headline() -> Table:
     rows = [_row(name) for name in ("gpt", "llama", "resnet", "vit", "lora", "whole")]
     cells = [[row.title, *(f"{loss:.3f}" for loss in (row.alone, row.ddp, row.ours, row.ours_alone))] for row in rows]
     columns = ["validation loss", "one machine", "two, DDP", "two, `slow_link`", "one, `slow_link`"]
-    return Table(columns, cells, COMMAND, "CPU", "one seed; the mean of three for the ResNet and the ViT")
+    return Table(columns, cells, COMMAND, "CPU", "one seed; the mean of six for the ResNet, of three for the ViT")
