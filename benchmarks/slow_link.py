@@ -1,6 +1,6 @@
 """The GPT of ``make run`` on one machine, and on two behind real links with DDP and with ``slow_link`` without options.
 
-``python -m benchmarks.slow_link [RUN ...]`` takes half an hour on a quiet machine. Each run is one ``dopt slow -- dopt fit``.
+``python -m benchmarks.slow_link [RUN ...]`` takes 40 minutes on a quiet machine. Each run is one ``dopt slow -- dopt fit``.
 Results are merged into ``docs/_data/results/slow_link.json``; a picture is drawn from that file.
 """
 
@@ -57,12 +57,21 @@ LINKS = {
     ),
 }
 """Without validations between the steps, during which messages could travel."""
-RUNS |= {f"{name}, {k}": run for k in (1, 2) for name, run in LINKS.items()}
+RUNS |= {f"{name}, {k}": run for k in (1, 2, 3) for name, run in LINKS.items()}
 LINES = {"alone": ("one machine", "#7a7a7a"), "ddp": ("DDP", "#c1442e"), "slow_link": ("slow_link", "#1b6ca8")}
 
 
 def _loss(result: Result) -> float:
     return float(result["validations"][-1]["val/loss"])
+
+
+def _by_the_clock(result: Result) -> float:
+    return float(result["step_seconds"])
+
+
+def _by_the_work(result: Result) -> float:
+    """Return the time of the steps in backward passes of the slower rank: virtual cores change their speed between runs."""
+    return float(result["step_seconds"] / max(result["backward_seconds"]))
 
 
 def whole() -> Table:
@@ -85,18 +94,22 @@ def links() -> Table:
         min(_loss(run) for name, run in results.items() if name.startswith(kind)) for kind in ("alone", "ddp")
     )
     repeats = {link: [run for name, run in results.items() if name.rpartition(", ")[0] == link] for link in LINKS}
-    silent = median(run["step_seconds"] for run in repeats.pop("no communication"))
+    silent = repeats.pop("no communication")
     rows = []
     for link, runs in repeats.items():
         moves = [(step, Rung(*rung)) for step, *rung in runs[0]["rungs"][1:]]
         rungs = ", ".join(f"{FRAGMENTS * rung.turn}/{rung.overlap}/{rung.bits} from {step}" for step, rung in moves)
-        ratios = ", ".join(f"{run['step_seconds'] / silent:.2f}" for run in runs)
+        ratios = [
+            ", ".join(f"{time(run) / median(map(time, silent)):.2f}" for run in runs)
+            for time in (_by_the_clock, _by_the_work)
+        ]
         losses = ", ".join(f"{_loss(run):.3f}" for run in runs)
         kept = ", ".join(f"{(alone - _loss(run)) / (alone - ddp):.0%}" for run in runs)
-        rows.append([link, ratios, losses, kept, rungs])
+        rows.append([link, *ratios, losses, kept, rungs])
     columns = [
         "link",
         "steps against no communication",
+        "at equal speed of the cores",
         "loss",
         "share of DDP's gain",
         "round / overlap / bits, first run",

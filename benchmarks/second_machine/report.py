@@ -73,7 +73,10 @@ def _row(name: str) -> Row:
 
 
 def _table(columns: list[str], rows: list[list[object]]) -> Table:
-    spread = "the mean of six seeds for the ResNet, of three for the smaller GPT on two ranks, the ViT and the ConvNets, else one seed"
+    spread = (
+        "the mean of six seeds for the ResNet, "
+        "of three for the smaller GPT on two ranks, the ViT and the ConvNets, else one seed"
+    )
     return Table(columns, rows, COMMAND, "CPU", spread)
 
 

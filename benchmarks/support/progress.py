@@ -22,14 +22,22 @@ class Progress(Callback):
 
     def __init__(self, folder: str, mbit: list[tuple[int, float]] | None = None) -> None:
         self.folder, self.mbit = folder, dict(mbit or ())
-        self.found: dict[str, Any] = {"validations": [], "rungs": []}
+        self.found: dict[str, Any] = {"validations": [], "rungs": [], "backward": 0.0}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.found["begun"] = time.time()
         self.found["trained"] = sum(p.numel() for p in pl_module.parameters() if p.requires_grad)
 
+    def on_before_backward(self, *_: Any) -> None:
+        self.found["backward"] -= time.thread_time()
+
+    def on_after_backward(self, *_: Any) -> None:
+        self.found["backward"] += time.thread_time()
+
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         self.found["last_step"] = time.time()
+        world = getattr(trainer.strategy, "world", None)
+        self.found["stall"] = 0.0 if world is None else world.ledger.stall_s
         step, fitter = trainer.global_step, getattr(getattr(trainer.strategy, "engine", None), "fitter", None)
         if fitter is not None and [[*fitter.rung]] != [rung for _, *rung in self.found["rungs"][-1:]]:
             self.found["rungs"].append([step, *fitter.rung])

@@ -29,7 +29,8 @@ def fit(
 
     Returns:
         ``seconds`` of the whole command, of which ``start_seconds`` came before the first step, and ``step_seconds`` between
-        that and the end of the last; ``rungs`` of ``slow_link`` with their first steps; ``sent``, the bytes of each
+        that and the end of the last; by rank, ``stall_seconds`` of waiting among these, and ``backward_seconds`` of processor time,
+        which tell how fast its core was; ``rungs`` of ``slow_link`` with their first steps; ``sent``, the bytes of each
         node's interface; ``counted``, each rank's ``comm/total_bytes``; ``validations`` with their seconds since the start;
         and ``load``, the machine's mean load average during the run, which tells whether times are those of a quiet machine.
 
@@ -59,6 +60,8 @@ def fit(
         "seconds": round(nodes_said["seconds"], 1),
         "start_seconds": round(ranks[0]["begun"] - begun, 1),
         "step_seconds": round(max(rank["last_step"] - rank["begun"] for rank in ranks), 2),
+        "stall_seconds": [round(rank["stall"], 2) for rank in ranks],
+        "backward_seconds": [round(rank["backward"], 2) for rank in ranks],
         "rungs": ranks[0]["rungs"],
         "sent": nodes_said["sent"],
         "counted": [rank["counted"] for rank in ranks],
