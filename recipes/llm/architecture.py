@@ -45,7 +45,9 @@ def create(name: str, layers: int | None, width: int | None, changes: Mapping[st
         for key, value in changes.items():
             setattr(text, key, value)
         for each in (config, text):
-            setattr(each, "dtype" if "dtype" in vars(each) else "torch_dtype", torch.float32)
+            # an older transformers keeps this name of a newer one, and cannot save a type in it
+            vars(each).pop("dtype", None)
+            setattr(each, "torch_dtype" if "torch_dtype" in vars(each) else "dtype", torch.float32)
         options = {} if attention is None else {"attn_implementation": attention}
         model = transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False, **options)
         if (layers or width or changes) and attention is None:  # other kinds of attention may need a GPU

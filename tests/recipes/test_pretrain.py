@@ -50,6 +50,8 @@ def exported(source="saves/last.ckpt", folder="out"):
     "kind", ["GPT2", "GPTNeoX", "OPT", "Qwen3", "Gemma3Text", "Mixtral", "Phi3", "Falcon", "Mamba"]
 )
 def test_architectures_shrink(kind: str) -> None:
+    if not hasattr(transformers, f"{kind}Config"):
+        pytest.skip(f"this transformers has no {kind}")
     getattr(transformers, f"{kind}Config")(vocab_size=259, pad_token_id=0).save_pretrained(kind)
     model = architecture.create(kind, 2, 16, {}, None)
     assert (model.config.num_hidden_layers, model.get_input_embeddings().weight.shape) == (2, (259, 16))
