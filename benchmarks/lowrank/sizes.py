@@ -1,6 +1,6 @@
 """How does CR-Net's gap to other models move with size, when all get the same training FLOPs?
 
-``python -m benchmarks.lowrank.sizes [WIDTH ...]`` takes half an hour on two cores; width 96 needs about 90 minutes more. Runs that
+``python -m benchmarks.lowrank.sizes [WIDTH ...]``; the work grows with the fourth power of the width. Runs that
 ``docs/_data/results/lowrank_sizes.json`` holds are not repeated.
 
 At each width the dense model sees five tokens for each of its parameters, and every other model as many as the FLOPs of that run
