@@ -9,6 +9,7 @@ from typing import Any
 
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.strategies.resume import has_stages
 from lightning_dopt.tools import check_int
 
 
@@ -28,6 +29,19 @@ class LastCheckpoint(ModelCheckpoint):
         self._stops = False
         self._signaled = False
         self._step = 0
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Correct the counters of a save at the end of a batch, with which Lightning's own strategies would repeat batches."""
+        if "loops" not in checkpoint or isinstance(trainer.strategy, BaseStrategy):
+            return
+        loop = checkpoint["loops"]["fit_loop"]
+        for span in ("current", "total"):
+            epochs, batches = loop["epoch_progress"][span], loop["epoch_loop.batch_progress"][span]
+            if batches["completed"] < batches["processed"]:
+                # A run that was resumed at the end of an epoch has not counted the start of the next one.
+                epochs["ready"] = epochs["started"] = epochs["processed"] + 1
+                if not has_stages(trainer):  # later versions complete the batch by themselves
+                    batches["completed"] = batches["processed"]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Handle SIGTERM for Lightning's own strategies, such as DDP, whose ranks would stop at different steps.

@@ -101,6 +101,7 @@ class Pretraining(CausalLM):
         )
         self.default_epochs = -1  # setup gives a Trainer without a length its steps
         self._dense_size = sum(p.numel() for p in self.parameters())
+        self._epoch: int | None = None
 
     def _load(self, attention: str | None, ignored: Any) -> Any:
         with torch.random.fork_rng(devices=[]):
@@ -169,6 +170,10 @@ class Pretraining(CausalLM):
         sizes = {"layers": self.layers, "width": self.width, "config": self.changes, "seed": self.seed}
         return sizes | {"lr": self.lr, "warmup_steps": self.warmup_steps, "weight_decay": self.weight_decay}
 
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Note the epoch: after a resume at the end of one, Lightning's count of started epochs is too low."""
+        self._epoch = self.current_epoch
+
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Tell ``dopt export`` of low-rank layers, and that no file has the weights that the run began with."""
         super().on_save_checkpoint(checkpoint)
@@ -177,13 +182,13 @@ class Pretraining(CausalLM):
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LowRank):
                 about["low_rank"] = callback.state_dict()["options"]
-        if "loops" in checkpoint and not isinstance(self.trainer.strategy, RankFiles):
-            _reopen_epoch(checkpoint["loops"]["fit_loop"])
+        if "loops" in checkpoint and self._epoch is not None and not isinstance(self.trainer.strategy, RankFiles):
+            _reopen_epoch(checkpoint["loops"]["fit_loop"], self._epoch)
 
 
-def _reopen_epoch(loop: dict[str, Any]) -> None:
+def _reopen_epoch(loop: dict[str, Any], epoch: int) -> None:
     """Lightning counts the epoch in which a run has ended as done. An extended run would draw from all texts again."""
     epochs, batches = loop["epoch_progress"], loop["epoch_loop.batch_progress"]
     if batches["current"]["ready"] and not batches["is_last_batch"]:
         for counts in (epochs["current"], epochs["total"]):
-            counts["processed"] = counts["completed"] = counts["started"] - 1
+            counts.update(ready=epoch + 1, started=epoch + 1, processed=epoch, completed=epoch)
