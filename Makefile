@@ -56,7 +56,7 @@ files = $(foreach name,$(1),$(or $(wildcard tests/test_$(name).py tests/*/test_$
 # Tests that start no processes and take seconds.
 QUICK = $(call files,layers plan qsr outer later ledger places plain samples topology_static real_time_hub whole_files)
 # What depends most on the version of torch and Lightning, and on their inner workings: fits, checkpoints, messages, names.
-SLICE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets held_still releases outages starts export finetune_llm_templates finetune_vision_data)
+SLICE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets held_still releases outages starts export finetune_llm_templates finetune_vision_data last_checkpoint)
 
 check: lint  ## linters, types, and tests that start no processes: about a minute
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q -m "not slow and not trainer" $(PARALLEL) $(QUICK)
@@ -103,7 +103,7 @@ oldest-env: $(OLDEST)/.installed
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]'
+	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,finetune,quantize,sites,report,test]'
 	touch $@
 
 oldest: oldest-env  ## the suite on the oldest versions that pyproject.toml claims

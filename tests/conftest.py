@@ -224,6 +224,7 @@ def _nothing_stays() -> Iterator[None]:
     places = {name: os.environ.get(name) for name in ("LOCAL_RANK", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")}
     yield
     sys.excepthook = hook
+    torch.set_flush_denormal(False)  # loading a kernel that torch 2.4 has compiled turns it on
     for name, value in places.items():
         if value is None:
             os.environ.pop(name, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Iterable
 from typing import Any
@@ -117,6 +118,11 @@ class TextClassifier(WholeRun):
 
     def forward(self, inputs: dict[str, Tensor]) -> Tensor:
         """Return the logits, shape (B, classes), for a padded batch of the tokenizer."""
+        taken = inspect.signature(self.model.forward).parameters
+        if "token_type_ids" not in taken and not any(each.kind is each.VAR_KEYWORD for each in taken.values()):
+            inputs = {
+                name: value for name, value in inputs.items() if name != "token_type_ids"
+            }  # a tokenizer's default
         logits: Tensor = self.model(**inputs).logits
         return logits.to(torch.promote_types(logits.dtype, torch.float32))
 
