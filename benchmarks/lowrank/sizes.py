@@ -23,7 +23,7 @@ from benchmarks.lowrank import methods
 from benchmarks.support.runs import Result, Runs
 from recipes.llm import TextFolder
 
-WIDTHS = (32, 64)
+WIDTHS = (32, 64, 96)
 NAMES = ("CR-Net", "CoLA", "dense, narrow", "LoRA", "dense")
 TOKENS_PER_PARAMETER, FIRST_RATE = 5, 3e-3
 COMMON = {"layers": 6, "context": 64, "batch": 16, "val_batches": 128, "rank": 0.25, "device": "cpu"}
