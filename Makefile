@@ -19,7 +19,7 @@ PYTEST := -m pytest -raR
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice projects chaos clean
+.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora projects chaos clean
 
 install: $(STAMP)
 
@@ -103,14 +103,19 @@ oldest-env: $(OLDEST)/.installed
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,finetune,quantize,sites,report,test]'
+	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]' bitsandbytes
+	$(OLDEST)/bin/python $(INSTALL) --no-deps --upgrade --target $(OLDEST)/quantize transformers==4.53.0
 	touch $@
 
-oldest: oldest-env  ## the suite on the oldest versions that pyproject.toml claims
+oldest: oldest-qlora  ## the suite on the oldest versions that pyproject.toml claims
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -m "not pretrained" $(PARALLEL)
 
-oldest-slice: oldest-env  ## a slice of it
+oldest-slice: oldest-qlora  ## a slice of it
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(SLICE)
+
+oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the rest
+	PYTHONPATH=$(abspath $(OLDEST))/quantize OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q --all-extras \
+		$(call files,qlora) "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[finetune_llm]"
 
 projects: $(STAMP)  ## train three public projects with DDP and with one changed line, in an environment of its own
 	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects

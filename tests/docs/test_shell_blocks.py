@@ -20,6 +20,7 @@ from tests.support import tiny_lm
 from tests.support.forked import Forked
 from tests.support.full import FULL
 from tests.support.ports import free_port
+from tests.support.versions import QUANTIZES
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
@@ -156,6 +157,8 @@ def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
     if "runs/llm_finetune" in text and "dopt fit" not in text:
         run([(["dopt", "fit", "-c", "llm/finetune"], dict(os.environ))])
     for block in blocks:
+        if "--model.quantize" in block and QUANTIZES.args[0]:  # refused with this transformers; see `make oldest-qlora`
+            continue
         if "--trainer.num_nodes" in block or "torchrun" in block:  # another run, not the earlier one resumed
             shutil.rmtree("runs", ignore_errors=True)
         for job in jobs(block):

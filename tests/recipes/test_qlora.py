@@ -14,9 +14,10 @@ from lightning_dopt.cli.simulate import simulate
 from lightning_dopt.strategies.export import export_checkpoint
 from tests.support.tiny_lm import CausalLM, finetune, logits, save_chats, save_model, tokenizer, transformers
 from tests.support.trainer_tools import on_ranks
+from tests.support.versions import QUANTIZES, SHARDS
 
 pytest.importorskip("bitsandbytes")
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore"), QUANTIZES]
 QLORA = {"lora": 2, "quantize": 4}
 
 
@@ -63,7 +64,7 @@ def test_it_trains_resumes_and_exports_an_ordinary_adapter(kind, dtype, folder: 
     export_checkpoint(tmp_path / "last.ckpt", tmp_path / "out")
     config = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype)
     load = transformers.AutoModelForCausalLM.from_pretrained
-    quantized = load(name, quantization_config=config, device_map="cpu", dtype=dtype)
+    quantized = load(name, quantization_config=config, device_map="cpu", torch_dtype=getattr(torch, dtype))
     trained = logits(module.model).float()
     torch.testing.assert_close(
         logits(peft.PeftModel.from_pretrained(quantized, tmp_path / "out")).float(), trained, atol=0.01, rtol=0
@@ -73,13 +74,20 @@ def test_it_trains_resumes_and_exports_an_ordinary_adapter(kind, dtype, folder: 
 
 
 @pytest.mark.trainer
-def test_ranks_compare_the_scales_and_shards_are_refused(folder: Path) -> None:
+@pytest.mark.parametrize("strategy", [pytest.param("sharded", marks=SHARDS), "pipeline"])
+def test_splitting_the_weights_is_refused(folder: Path, strategy) -> None:
+    def job(rank):
+        with pytest.raises(ValueError, match="cannot split quantized weights"):
+            run(folder, strategy, 2)
+
+    on_ranks(job)
+
+
+@pytest.mark.trainer
+def test_ranks_compare_the_scales(folder: Path) -> None:
     def job(rank):
         with pytest.raises(ValueError, match=r"rank 1 has --model\.name \S+doubled"):
             run(folder, "slow_link", 2, name=("base", "doubled")[rank])
-        for strategy in ("sharded", "pipeline"):
-            with pytest.raises(ValueError, match="cannot split quantized weights"):
-                run(folder, strategy, 2)
         return [logits(run(folder, strategy, 2).model) for strategy in ("slow_link", "ddp")]
 
     torch.testing.assert_close(*on_ranks(job), rtol=0, atol=0)
@@ -99,11 +107,14 @@ def test_sites_compare_the_scales(folder: Path, tmp_path: Path) -> None:
     assert "PeftModel" in on_ranks(job, 1)[0]
 
 
-def test_options_that_cannot_work_are_refused(folder: Path) -> None:
+def test_options_that_cannot_work_are_refused(folder: Path, monkeypatch) -> None:
     with pytest.raises(ValueError, match=r"add --model\.lora 8"):
         CausalLM(str(folder / "base"), quantize=4)
     with pytest.raises(ValueError, match="must be 4"):
         CausalLM(str(folder / "base"), lora=2, quantize=8)
+    monkeypatch.setattr("transformers.__version__", "4.52.4")
+    with pytest.raises(ValueError, match=r"^--model\.quantize=4: needs .* 'transformers>=4\.53'$"):
+        CausalLM(str(folder / "base"), **QLORA)
 
 
 def test_the_forecast_for_7b_is_near_the_shapes_of_llama() -> None:

@@ -26,6 +26,7 @@ def needs_torch(version: str, reason: str) -> pytest.MarkDecorator:
 
 SHARDS = needs_torch("2.9", "ShardedStrategy")
 RESUMES = needs("lightning", "2.5", "resuming its own strategies without repeating a batch")
+QUANTIZES = needs("transformers", "4.53", "quantizing on a CPU")
 SPLIT_MODELS = needs("transformers", "5", "cutting its models into stages or segments")
 
 

@@ -130,8 +130,11 @@ def load(
     """
     import transformers
 
-    if quantize and find_spec("bitsandbytes") is None:
-        raise InputError("--model.quantize=4: needs bitsandbytes, the extra `quantize`: pip install bitsandbytes")
+    too_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (4, 53)
+    if quantize and (too_old or find_spec("bitsandbytes") is None):
+        raise InputError(
+            "--model.quantize=4: needs the extra `quantize`: pip install bitsandbytes 'transformers>=4.53'"
+        )
     check = partial(check_weights, name, ignored)
     with loading(name, f" with --model.attention={attention}" if attention else ""), bars_on_terminals_only():
         model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -43,6 +42,7 @@ from lightning_dopt.strategies.elastic.runtime.workers import Workers
 from lightning_dopt.strategies.elastic.runtime.world import ElasticWorld
 from lightning_dopt.strategies.elastic.strategy import LIGHTHOUSE, WORKER, WORKERS
 from lightning_dopt.strategies.resume.copies import copied
+from tests.support.clock import until
 from tests.support.inside import first_lane
 from tests.support.problems import Quadratics
 
@@ -455,13 +455,13 @@ def test_a_spare_worker_takes_the_place_of_one_that_died(tmp_path: Path, monkeyp
         "time.sleep(0 if warm else 60)\n"
     )
     (tmp_path / "beside.py").touch()
+    (tmp_path / "log").touch()
     workers = Workers(
         [sys.executable, str(script), str(tmp_path / "log")], [3], 4, "x", spare=True, log=lambda line: None
     )
 
     def kill() -> None:
-        while workers.spare is None or not (tmp_path / "log").exists():
-            time.sleep(0.05)
+        until(lambda: workers.spare is not None and (tmp_path / "log").read_text())
         workers.processes[3].kill()
 
     killer = threading.Thread(target=kill)
