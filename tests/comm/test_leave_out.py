@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -40,7 +39,7 @@ from lightning_dopt import (
     plans,
 )
 from lightning_dopt.comm import leave_out
-from tests.support.clock import real_time
+from tests.support.clock import until
 from tests.support.inside import first_lane, gradient_memory
 from tests.support.problems import sgd
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, trainer
@@ -274,18 +273,14 @@ def test_real_ranks_do_what_simulated_ones_do(monkeypatch: pytest.MonkeyPatch) -
 class Waits(Regressor):
     """Rank 1 waits in the forward pass of step 6 until the others have ended step 7 without it, and these wait for it in step 8."""
 
-    def __init__(self, rank: int, others: Any = None, back: Any = None) -> None:
+    def __init__(self, rank: int, others: Any = None) -> None:
         super().__init__(optimizer=adam)
-        self.rank, self.others, self.back, self.calls = rank, others, back, 0
+        self.rank, self.others, self.calls = rank, others, 0
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        if self.back is None or self.trainer.global_step != 7:
-            return
-        if self.rank == 1:
-            self.back.set()
-        else:
-            assert self.back.wait(30)
-            time.sleep(0.5)  # its late gradient is ready, and it only has to say so
+        if self.others is not None and self.trainer.global_step == 7 and self.rank != 1:
+            rounds = self.trainer.strategy.world._contributors
+            until(lambda: rounds._store.add(f"{rounds._name}/{rounds.rounds}/come", 0))
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         self.calls += 1
@@ -301,11 +296,10 @@ class Waits(Regressor):
                 self.others.set()
 
 
-@real_time
 def test_with_a_trainer_beside_ddp(tmp_path: Path) -> None:
     """Equal to DDP with no rank late. With a late rank replicas stay equal, and a run resumes exactly with its late gradient."""
     forked = multiprocessing.get_context("fork")
-    events = forked.Event(), forked.Event()
+    events = (forked.Event(),)
 
     def fit(rank: int, strategy: Any, others: Any = (), ckpt: Path | None = None) -> tuple[Tensor, int, Any]:
         trace, module = Trace(), Waits(rank, *others)

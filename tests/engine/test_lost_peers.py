@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import re
 import signal
 import time
@@ -10,6 +11,7 @@ import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -47,6 +49,7 @@ from lightning_dopt import (
     Tree,
     plans,
 )
+from lightning_dopt.comm import pending
 from lightning_dopt.comm.links import DELAYED, SLOW, Links
 from lightning_dopt.compress.memory import Averaged
 from lightning_dopt.engine.lost_peers import check_links
@@ -54,7 +57,7 @@ from lightning_dopt.strategies.processes.survivors import warn_of_launcher
 from lightning_dopt.topology import Hypercube, OnePeerHypercube
 from lightning_dopt.topology.base import Topology
 from tests.support.broken import Processes, Troubled, crash, die, say
-from tests.support.clock import real_time
+from tests.support.clock import VirtualTime
 from tests.support.inside import first_lane
 from tests.support.problems import p1, sgd
 from tests.support.trainer_tools import Regressor, flat, regression, trainer
@@ -399,16 +402,30 @@ def test_a_step_of_several_messages_rests_as_one() -> None:
     assert skips(simulation, 10, {3: {0: 0.5}})[1] == [step for step in (4, 5, 6, 7) for _ in range(4)]
 
 
-def doze(rank: int) -> None:
-    """Rank 0 sleeps 0.5 s in each of steps 3 to 5."""
+def doze(rank: int, sent) -> None:
+    """Rank 0 sleeps 0.5 s in each of steps 3 to 5. A rank's clock moves by that, and up to when a message for it was sent."""
     dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     world = ProcessGroupWorld(timeout=timedelta(seconds=50), patience=0.25, rest=4)
+    pending.time = clock = VirtualTime()
+    post = world.post
+
+    def post_with_time(operation, tensor, j, *tags):
+        sent[rank][step] = clock.now
+        work, theirs = post(operation, tensor, j, *tags), step
+
+        def wait():
+            work.wait()
+            clock.now = max(clock.now, sent[j][theirs])
+
+        return SimpleNamespace(wait=wait)
+
+    world.post = post_with_time
     x = torch.full((3,), float(rank), dtype=torch.float64, requires_grad=True)
     engine = Engine(Plan([Sync(topology=Ring())]), {"x": x}, world)
     counts = []
     for step in range(1, 13):
         if rank == 0 and step in (3, 4, 5):
-            time.sleep(0.5)
+            clock.sleep(0.5)
         before = world.ledger.skipped
         engine.run(engine.before_step())
         engine.run(engine.after_step())
@@ -416,10 +433,10 @@ def doze(rank: int) -> None:
     say(json.dumps([counts, float(engine.run(engine.consensus())[1][0][0]), world.ledger.entries["parameters"].bytes]))
 
 
-@real_time
 def test_a_slow_process_is_left_alone() -> None:
     """Told in step 4, at rest from 5 to 8; the wait at step 9 is for the nap of step 5 and tells again."""
-    with Processes(doze, 4) as processes:
+    sent = [multiprocessing.RawArray("d", 13) for _ in range(4)]
+    with Processes(lambda rank: doze(rank, sent), 4) as processes:
         ended = processes.join(30)
     said = [json.loads(ended[r].text.splitlines()[-1]) for r in range(4)]
     resting = [5, 6, 7, 8, 11, 12]

@@ -41,11 +41,10 @@ from tests.support.broken import (
     hang,
     no_environment,
     say,
-    slow,
     stop,
     terminate,
 )
-from tests.support.clock import real_time, virtual_time
+from tests.support.clock import real_time, until, virtual_time
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, regression, trainer
@@ -210,19 +209,24 @@ def test_a_failed_save_leaves_the_one_before(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- SIGTERM
 
 
+def slow_until(signaled: Path) -> Troubled:
+    """Rank 1 stays in step 8 until the file is there."""
+    return Troubled(lambda: say("slow") or until(signaled.exists), 1, 7)
+
+
 @pytest.mark.trainer
 @pytest.mark.parametrize("late", [False, True])
-@real_time
 def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
     """Also if it finds rank 0 waiting for rank 1, where Lightning's own handler waits for ever."""
     callback = OnExceptionCheckpoint(str(tmp_path))
     plan = Plan([Sync(when=Every(4), apply=Delay(1))]) if late else plans.local_sgd(4)
-    job = fit(Troubled(slow, 1, 7), plan, 2, callbacks=[callback])
-    with Processes(job, 2) as processes:
+    job = fit(slow_until(tmp_path / "signaled"), plan, 2, callbacks=[callback])
+    with virtual_time(stop_signal), Processes(job, 2) as processes:
         processes.wait_for(1, "slow")
-        time.sleep(0.5)
+        time.sleep(0.5)  # lets rank 0 get to its wait; the outcome is the same if it has not
         for process in processes.processes.values():
             process.terminate()
+        (tmp_path / "signaled").mkdir()
         ended = processes.join(SOON)
     assert [e.code for e in ended.values()] == [0, 0]
     steps = {torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
@@ -230,15 +234,16 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
 
 
 @pytest.mark.trainer
-@real_time
 def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stop_signal, "STOP_EARLY", SOON)
     monkeypatch.setattr(stop_signal, "INTERRUPT_PATIENCE", SOON)
-    job = fit(Troubled(slow, 1, 7), plans.local_sgd(4), 2, callbacks=[OnExceptionCheckpoint(str(tmp_path))])
-    with Processes(job, 2) as processes:
+    job = fit(
+        slow_until(tmp_path / "signaled"), plans.local_sgd(4), 2, callbacks=[OnExceptionCheckpoint(str(tmp_path))]
+    )
+    with virtual_time(stop_signal), Processes(job, 2) as processes:
         processes.wait_for(1, "slow")
         for rank in range(2):
             os.kill(processes.pid(rank), signal.SIGINT)
+        (tmp_path / "signaled").mkdir()
         ended = processes.join(SOON)
     assert [e.code for e in ended.values()] == [1, 1]
     assert "Ctrl-C again stops at once" in ended[0].text

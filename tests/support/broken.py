@@ -155,11 +155,6 @@ def hang() -> None:
         time.sleep(60)
 
 
-def slow() -> None:
-    say("slow")
-    time.sleep(2)
-
-
 def stop() -> None:
     say("stopping")
     os.kill(os.getpid(), signal.SIGSTOP)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import itertools
 import os
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -30,7 +32,7 @@ from lightning_dopt.strategies.asynchronous.runtime import (
     fedbuff,
     real_time_hub,
 )
-from tests.support.clock import real_time, virtual_time
+from tests.support.clock import virtual_time
 
 Ranks = Callable[..., list[Any]]
 SHORT = timedelta(seconds=20)
@@ -114,17 +116,50 @@ def test_every_push_counts_once_whatever_the_order(ranks: Ranks, rule: HubRule) 
     assert out[0]["hub"] == steps  # the rest of a phase is pushed at the end
 
 
+def train_between_ticks(world, *args):
+    """Steps take no time on the hub's clock: a period is over when every rank waits for that."""
+    opens = real_time_hub.RealTimeHub.open
+
+    def open_with_clock(hub):
+        class Clock(threading.Condition):
+            def wait_for(self, predicate, timeout=None):
+                while timeout is not None and not predicate():
+                    if hub._waiting and hub._waiting >= hub.hub.alive:
+                        return False
+                    self.wait(0.001)
+                return super().wait_for(predicate)
+
+        hub._changed = Clock()
+        opens(hub)
+
+    with mock.patch.object(real_time_hub.RealTimeHub, "open", open_with_clock):
+        return train(world, *args)
+
+
+def test_a_timer_that_all_meet_is_waiting_for_all(ranks: Ranks) -> None:
+    timed = ranks(train_between_ticks, 3, HubRule(Timer(3600.0), outer=SGD(1.0)), [20] * 3)
+    counted = ranks(train, 3, HubRule(Count(3, wait=True), outer=SGD(1.0)), [20] * 3)
+    torch.testing.assert_close(timed[0]["x"], counted[0]["x"], rtol=1e-12, atol=1e-12)
+    assert timed[0]["hub"] == counted[0]["hub"]
+
+
+def test_a_real_timer_with_one_rank_is_plain_training(ranks: Ranks) -> None:
+    (found,) = ranks(train, 1, HubRule(Timer(0.02), outer=SGD(1.0)), [20])
+    torch.testing.assert_close(found["x"], (1 - 0.95**20) * torch.arange(8.0, dtype=torch.float64))
+    assert found["hub"][1:] == ([4], [20])
+
+
 @pytest.mark.parametrize(
-    "rule",
-    [delayed_nesterov(4), fedasync(), pytest.param(HubRule(Timer(0.02), outer=SGD(1.0)), marks=real_time)],
+    ("job", "rule"),
+    [(train, delayed_nesterov(4)), (train, fedasync()), (train_between_ticks, HubRule(Timer(0.02), outer=SGD(1.0)))],
     ids=["nesterov", "fedasync", "timer"],
 )
-def test_training_comes_near_the_optimum(ranks: Ranks, rule: HubRule) -> None:
+def test_training_comes_near_the_optimum(ranks: Ranks, job, rule: HubRule) -> None:
     def goal() -> Tensor:
         weights = torch.tensor([1.0, 2.0, 3.0, 4.0], dtype=torch.float64)
         return torch.arange(8.0, dtype=torch.float64) * (weights * weights).sum() / weights.sum()
 
-    out = ranks(train, 4, rule, [200] * 4, 3, 0.003)
+    out = ranks(job, 4, rule, [200] * 4, 3, 0.003)
     assert all(torch.equal(r["x"], out[0]["x"]) for r in out)
     torch.testing.assert_close(out[0]["x"], goal(), rtol=0.25, atol=0.1)
 
