@@ -15,10 +15,12 @@ from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from PIL import Image
 from timm.data import create_transform
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset
 
+from lightning_dopt.data import PartitionSampler
 from lightning_dopt.tools import check_float, check_int
 
+from ..continuing import continuing, loader_class
 from ..sites import PAD, InputError, Shares, can_compare, gather, has_unseen_sites, leave_process_group, on_every_rank
 from ..splits import split_of
 from ..wording import listed
@@ -219,7 +221,8 @@ class PictureFolder(LightningDataModule):
 
     def train_dataloader(self) -> DataLoader[Any]:
         """Augmented pictures, in equally many batches on all ranks."""
-        return self._loader("train", self._shares["train"].training(self.seed))
+        sampler = self._shares["train"].training(self.seed)
+        return self._loader("train", continuing(sampler, self.trainer, self.batch_size))
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         """Every picture for validation once, on one rank; no loader if no site has any."""
@@ -229,7 +232,7 @@ class PictureFolder(LightningDataModule):
         """Every picture of the folder ``test`` once, on one rank."""
         return self._loader("test", self._shares["test"].validation())
 
-    def _loader(self, split: str, sampler: Sampler[int]) -> DataLoader[Any]:
+    def _loader(self, split: str, sampler: PartitionSampler) -> DataLoader[Any]:
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module  # whose classes may be those of a checkpoint
         if unknown := sorted(set(self.classes) - set(module.label_names)):
@@ -238,11 +241,11 @@ class PictureFolder(LightningDataModule):
         pictures = self.splits[split] or next(pictures for pictures in self.splits.values() if pictures)[:1]
         on_cpu = self.trainer.strategy.root_device.type == "cpu"
         spare = (os.cpu_count() or 1) // self.trainer.num_devices - 1
-        return DataLoader(
+        return loader_class(sampler)(
             self._dataset(pictures, split, module.label_names, module.data_config, module.bits),
             self.batch_size,
             sampler=sampler,
-            drop_last=training and len(sampler) >= self.batch_size,  # type: ignore[arg-type]
+            drop_last=training and len(sampler) >= self.batch_size,
             num_workers=(0 if on_cpu else max(0, min(8, spare))) if self.num_workers is None else self.num_workers,
             pin_memory=self.trainer.strategy.root_device.type == "cuda",
             worker_init_fn=leave_process_group,

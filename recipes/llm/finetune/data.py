@@ -6,8 +6,7 @@ import codecs
 import math
 import os
 import warnings
-from collections.abc import Callable, Iterator
-from itertools import islice
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +18,9 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies.resume.rank_files import RankFiles
 from lightning_dopt.tools import check_float, check_int
 
+from ...continuing import continuing
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
 from ...wording import listed
 from . import cache, files, parallel, preview, rows
@@ -330,11 +329,8 @@ class TextData(LightningDataModule):
                 )
             return self._loader(self.train, PoissonSampler(shares.own, self.batch_size, length=longest))
         seed = self.seed * shares.replicas + shares.replica
-        sampler = _Continuing(shares.own, seed, length=self._filled(longest))
-        if self.trainer is not None and not isinstance(self.trainer.strategy, RankFiles):
-            progress: Any = self.trainer.fit_loop.epoch_loop.batch_progress
-            sampler.used = lambda: progress.current.ready * self.batch_size
-        return self._loader(self.train, sampler)
+        sampler = PartitionSampler(shares.own, seed, length=self._filled(longest))
+        return self._loader(self.train, continuing(sampler, self.trainer, self.batch_size))
 
     def val_dataloader(self) -> DataLoader | list[DataLoader]:
         """Each example once, on one replica; examples without targets fill the batches."""
@@ -418,16 +414,6 @@ class Split(Dataset[tuple[Tensor, Tensor]]):
         if index == PAD:
             return torch.tensor([0]), torch.tensor([IGNORED])
         return self.examples[int(self.indices[index])]
-
-
-class _Continuing(PartitionSampler):
-    """Continues a resumed epoch, under strategies that would read it from its beginning again, such as DDP."""
-
-    used: Callable[[], int] = int
-    """Returns the number of examples that this epoch has trained on."""
-
-    def __iter__(self) -> Iterator[int]:
-        yield from islice(super().__iter__(), self.used(), None)  # lazily: Lightning restores its counters late
 
 
 def _collate(examples: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:

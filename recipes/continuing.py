@@ -1,0 +1,42 @@
+"""A resumed epoch goes on where it was, also under Lightning's own strategies, which would read it from its beginning again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from lightning.pytorch import Trainer
+from torch.utils.data import DataLoader
+
+from lightning_dopt.data import PartitionSampler
+from lightning_dopt.strategies.resume.rank_files import RankFiles
+
+
+def continuing(sampler: PartitionSampler, trainer: Trainer | None, batch_size: int) -> PartitionSampler:
+    """Return a sampler for training that leaves out what the epoch has trained on, unless the strategy does that."""
+    if trainer is None or isinstance(trainer.strategy, RankFiles):
+        return sampler
+    return _Continuing(sampler, trainer.fit_loop.epoch_loop.batch_progress, batch_size)
+
+
+def loader_class(sampler: PartitionSampler) -> type[DataLoader[Any]]:
+    """Return the class of a loader with processes for a sampler."""
+    return _LazyLoader if isinstance(sampler, _Continuing) else DataLoader
+
+
+class _Continuing(PartitionSampler):
+    def __init__(self, sampler: PartitionSampler, progress: Any, batch_size: int) -> None:
+        super().__init__(sampler.indices, sampler.seed, sampler.shuffle, sampler.length)
+        self._progress, self._batch_size = progress, batch_size
+
+    def __iter__(self) -> Iterator[int]:
+        # A generator: Lightning begins a pass before it restores its counters and sets the epoch.
+        yield from islice(super().__iter__(), self._progress.current.ready * self._batch_size, None)
+
+
+class _LazyLoader(DataLoader[Any]):
+    """Starts its processes at the first batch: they ask the sampler for indices at once."""
+
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        yield from super().__iter__()
