@@ -17,6 +17,12 @@ ROOT = str(Path(__file__).parents[2])
 ENVIRONMENT = {**os.environ, "PYTHONPATH": ROOT}
 
 
+@pytest.fixture(autouse=True)
+def _quiet_forks(monkeypatch):
+    """Older versions of ``tokenizers`` write to stderr in each fork, once an earlier test has used their threads."""
+    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "false")
+
+
 @pytest.fixture(scope="module")
 def _nodes():
     if reason := slow.missing(ms=1):
