@@ -1,4 +1,4 @@
-"""A resumed epoch goes on where it was, also under Lightning's own strategies, which would read it from its beginning again."""
+"""A resumed epoch continues where it was, also under Lightning's own strategies, which would read it from its beginning again."""
 
 from __future__ import annotations
 
