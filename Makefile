@@ -19,7 +19,7 @@ PYTEST := -m pytest -raR
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora projects chaos clean
+.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora projects peers peers-env chaos clean
 
 install: $(STAMP)
 
@@ -50,7 +50,7 @@ costs: $(STAMP)  ## the same, and write tests/costs.json, which selects the case
 	$(SUITE) --write-costs
 
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
-	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained --ignore tests/recipes/test_main_job.py
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained --ignore tests/recipes/test_main_job.py --ignore tests/recipes/test_hosted_job.py
 
 files = $(foreach name,$(1),$(or $(wildcard tests/test_$(name).py tests/*/test_$(name).py tests/*/*/test_$(name).py),$(error no test_$(name).py)))
 # Tests that start no processes and take seconds.
@@ -83,19 +83,20 @@ docs: $(STAMP)  ## the documentation as a site, in site/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
+share_torch = find "$(call packages,$(abspath $(VENV)))" -maxdepth 1 \( -name torch -o -name 'torch-*' -o -name torchgen \
+	-o -name functorch -o -name 'torchvision*' -o -name 'triton*' -o -name 'nvidia*' \) -exec ln -sf {} "$(call packages,$(1))" \;
 
 # Only torch is shared with .venv, as links. All else comes from the wheel's requirements, so a missing one shows.
 wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's blocks and the main jobs
 	rm -rf build dist .venv-wheel
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
-	find "$(call packages,$(abspath $(VENV)))" -maxdepth 1 \( -name torch -o -name 'torch-*' -o -name torchgen -o -name functorch \
-		-o -name 'torchvision*' -o -name 'triton*' -o -name 'nvidia*' \) -exec ln -s {} "$(call packages,.venv-wheel)" \;
+	$(call share_torch,.venv-wheel)
 	.venv-wheel/bin/python $(INSTALL) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
 		pytest pytest-timeout pytest-rerunfailures scikit-learn
 	cp -r tests README.md pyproject.toml dist  # away from the sources, which would hide the wheel
 	cd dist && ../.venv-wheel/bin/dopt list > /dev/null
-	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py tests/recipes/test_main_job.py
+	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py tests/recipes/test_main_job.py tests/recipes/test_hosted_job.py
 
 OLDEST := .venv-oldest
 
@@ -123,8 +124,21 @@ projects: $(STAMP)  ## train three public projects with DDP and with one changed
 	.venv-projects/bin/python $(INSTALL) -c constraints.txt -e . neuralforecast scvi-tools scanpy chemprop
 	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects
 
+PEERS ?= .venv-peers
+
+peers-env: $(PEERS)/.installed
+
+$(PEERS)/.installed: $(STAMP)
+	test -x $(PEERS)/bin/python || $(PYTHON) -m venv $(PEERS)
+	$(call share_torch,$(PEERS))
+	$(PEERS)/bin/python $(INSTALL) -c constraints.txt torchft opentelemetry-sdk hivemind==1.1.12 pillow
+	touch $@
+
+peers: peers-env  ## one script of faults for a hosted run, DDP under torchrun, torchft and hivemind: about ten minutes
+	$(BIN)/python -m benchmarks.hosted.peers --python $(PEERS)/bin/python
+
 chaos: $(STAMP)  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 
 clean:
-	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-projects build dist site runs
+	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-projects .venv-peers build dist site runs

@@ -10,9 +10,18 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from lightning_dopt._command import LIGHTNING, BadInputError, __version__, main, recipe_imports, recipes, slow
+    from lightning_dopt._command import (
+        LIGHTNING,
+        BadInputError,
+        __version__,
+        emulated,
+        main,
+        recipe_imports,
+        recipes,
+        slow,
+    )
 
-    __all__ = ["LIGHTNING", "BadInputError", "__version__", "main", "recipe_imports", "recipes", "slow"]
+    __all__ = ["LIGHTNING", "BadInputError", "__version__", "emulated", "main", "recipe_imports", "recipes", "slow"]
 
 
 def _load() -> ModuleType:

@@ -123,6 +123,7 @@ nav:
   - Overview: index.md
   - Guides:
       - Add it to your project: guides/add_to_project.md
+      - Train on the machines that you have: guides/host_and_join.md
       - Plain torch, Fabric and Hugging Face: guides/other_loops.md
       - Fine-tune a language model: guides/finetune_llm.md
       - Pre-train a language model: guides/pretrain_llm.md
@@ -188,6 +189,7 @@ nav:
       - All plans: reference/plans.md
       - Papers: reference/papers.md
       - Command line: reference/command_line.md
+      - The host's port: reference/port.md
       - Recipes: reference/recipes.md
       - Files and limits: reference/files.md
       - Data of the fine-tuning recipes: reference/finetune_data.md
@@ -204,6 +206,7 @@ nav:
   - Measurements:
       - measurements/index.md
       - Slow links: measurements/slow_links.md
+      - Hosted runs: measurements/hosted.md
       - TRL behind a slow link: measurements/other_loops.md
       - Local updates: measurements/local_updates.md
       - Compressed gradients: measurements/compression.md
@@ -227,6 +230,7 @@ nav:
       - Recipes: measurements/recipes.md
       - Planner: measurements/planner.md
       - Shared bucket: measurements/shared_bucket.md
+      - The host's port: measurements/port.md
       - Privacy: measurements/privacy.md
       - GPUs: measurements/gpu.md
       - Claims of the papers: claims.md

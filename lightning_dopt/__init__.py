@@ -79,8 +79,10 @@ from lightning_dopt.topology import (
 )
 from lightning_dopt.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
 from lightning_dopt_command import __version__ as __version__
+from lightning_dopt_command import emulated as _emulated
 
 # isort: split
+from lightning_dopt.comm import interface as _interface
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
     AsyncLocalStrategy,
@@ -111,8 +113,11 @@ from lightning_dopt.strategies import (
     register,
 )
 from lightning_dopt.strategies.loops import FabricStrategy, Run, attach, attach_trainer
+from lightning_dopt.strategies.processes.rendezvous import checked_start
 
 register()
+_emulated.forget_interface()
+_interface.choose_from_environment()
 _earlier.apply()
 
 __all__ = [  # noqa: RUF022
@@ -233,6 +238,7 @@ __all__ = [  # noqa: RUF022
     "ZerothOrderStrategy",
     "attach",
     "attach_trainer",
+    "checked_start",
     "bilevel",
     "compress",
     "optim",

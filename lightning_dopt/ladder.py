@@ -95,19 +95,25 @@ def waiting(travel: float, hops: int, overlap: int, step: float) -> float:
     return sum(max(0.0, travel / hops - (last - first) * step) for first, last in pairwise(ends))
 
 
-def excess(rung: Rung, sample: Sample, hops: int = 1, margin: float = 1.0) -> float:
-    """Return the seconds that a turn would lose beyond what is tolerated; the rung fits if that is not positive."""
+def excess(rung: Rung, sample: Sample, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
+    """Return the seconds that a turn would lose beyond what is tolerated; the rung fits if that is not positive.
+
+    ``latency`` is the time that a message takes besides ``sample.travel``, whatever its bits.
+    """
     seconds = rung.turn * sample.step
-    link = waiting(margin * sample.travel * rung.bits, hops, rung.overlap, sample.step) - WAITING * seconds - NOISE
+    travel = margin * sample.travel * rung.bits + margin * latency
+    link = waiting(travel, hops, rung.overlap, sample.step) - WAITING * seconds - NOISE
     if rung.turn >= LONGEST_FOR_DEVICE:
         return link
     device = margin * sample.encoding - ENCODING * seconds - NOISE
     return max(link, device, link + device)
 
 
-def first_fit(sample: Sample, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS) -> Rung:
+def first_fit(
+    sample: Sample, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS, latency: float = 0.0
+) -> Rung:
     """Return the best rung that fits, or the last."""
-    return next((rung for rung in rungs if excess(rung, sample, hops, margin) <= 0.0), rungs[-1])
+    return next((rung for rung in rungs if excess(rung, sample, hops, margin, latency) <= 0.0), rungs[-1])
 
 
 @dataclass
@@ -140,24 +146,29 @@ class Ladder:
         """The present rung."""
         return RUNGS[self.index]
 
-    def observe(self, sample: Sample, hops: int = 1, keep_zeros: bool = False) -> None:
+    def observe(self, sample: Sample, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
         """Take the sample of a turn, and move if it is time.
 
         Args:
             sample: The same on all ranks.
             hops: Transfers of a message, one after the other.
             keep_zeros: Whether signs are ruled out, because they would move masked elements.
+            latency: Seconds of a message that fewer bits would not shorten.
         """
         first = not self.recent
         self.recent = [*self.recent, sample][-FRAGMENTS:]
         # A validation lengthens one step, and a compilation one encoding.
         sample = Sample(sample.travel, min(s.step for s in self.recent), median(s.encoding for s in self.recent))
         rungs = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
-        down = RUNGS.index(first_fit(sample, hops, DOWN, rungs))
+        down = RUNGS.index(first_fit(sample, hops, DOWN, rungs, latency))
         longer = sample._replace(travel=BURST * sample.travel)
-        fitting = [r for r in rungs if excess(r, longer if r.bits > self.rung.bits else sample, hops, UP) <= 0.0]
+        fitting = [
+            rung
+            for rung in rungs
+            if excess(rung, longer if rung.bits > self.rung.bits else sample, hops, UP, latency) <= 0.0
+        ]
         up = RUNGS.index(fitting[0] if fitting else rungs[-1])
-        over = excess(self.rung, sample, hops)
+        over = excess(self.rung, sample, hops, latency=latency)
         self.lost = max(0.0, self.lost + over)
         if over > 0.0:
             self.wanted = [*self.wanted, down][-2:]

@@ -106,6 +106,11 @@ FIRST_BUCKET = 2**20
 """Size in bytes of the bucket that backward completes first."""
 
 
+def middle(fields: Sequence[Field], numel: int) -> int:
+    """Return how many fields lie before the gap that is nearest to the middle of their ``numel`` elements; at least one."""
+    return min(range(1, len(fields)), key=lambda k: abs(2 * fields[k].offset - numel), default=1)
+
+
 def buckets(lane: Lane, nbytes: float, first_bytes: float = FIRST_BUCKET) -> list[Lane]:
     """Split a lane between tensors into buckets of at most ``nbytes``; 0 does not split it.
 

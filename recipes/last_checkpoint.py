@@ -7,8 +7,10 @@ import signal
 import threading
 from typing import Any
 
+from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.strategies.processes.stop_signal import TERMINATED
 from lightning_dopt.strategies.resume import has_stages
 from lightning_dopt.tools import check_int
 
@@ -27,6 +29,7 @@ class LastCheckpoint(ModelCheckpoint):
         every = check_int("LastCheckpoint", "every_n_train_steps", every_n_train_steps, 1)
         super().__init__(dirpath, save_last=True, save_top_k=0, every_n_train_steps=every, enable_version_counter=False)
         self._stops = False
+        self._tells = False
         self._signaled = False
         self._step = 0
 
@@ -50,11 +53,14 @@ class LastCheckpoint(ModelCheckpoint):
         """
         super().on_train_start(trainer, pl_module)
         self._stops = not isinstance(trainer.strategy, BaseStrategy)
+        self._tells = trainer.local_rank == 0
         self._signaled, self._step = False, trainer.global_step
         if self._stops and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_signal)
 
     def _on_signal(self, signum: int, frame: object) -> None:
+        if not self._signaled and self._tells:
+            say(TERMINATED)
         self._signaled = True
 
     def on_train_batch_end(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:

@@ -24,7 +24,7 @@ ladder corrections _plan_checks plan plans
 engine simulate engine/forecast privacy/audit lowrank
 lightning data
 strategies/_private strategies/resume strategies/processes strategies/base strategies/replica strategies/named
-strategies/slow_link families strategies/lockstep strategies/export strategies/__init__ strategies/loops
+families strategies/slow_link strategies/lockstep strategies/export strategies/__init__ strategies/loops
 privacy contrib callbacks recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
@@ -39,6 +39,7 @@ BETWEEN_FAMILIES = {
 RUNTIMES = ("runtime", "split", "experts", "planner")
 EXCEPTIONS = {
     ("_command", "cli"),  # only for a command that needs torch
+    ("_command", "families"),  # only for annotations: the runtime of sites is loaded under another name
     ("_plan_checks", "plan"),  # only for annotations
 }
 PRIVATE_USERS = Path(__file__).with_name("private_names.txt")

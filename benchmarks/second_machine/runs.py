@@ -33,7 +33,7 @@ class Training(LightningModule):
     def __init__(self, job: Job, rate: float, seed: int) -> None:
         super().__init__()
         self.job, self.rate, self.seed = job, rate, seed
-        self.model = _model(job, seed)
+        self.model = model_of(job, seed)
 
     def train_dataloader(self) -> DataLoader[Tensor]:
         return DataLoader(self.job.indices(self.global_rank, self.trainer.world_size, self.seed), batch_size=None)
@@ -47,7 +47,8 @@ class Training(LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
 
-def _model(job: Job, seed: int) -> nn.Module:
+def model_of(job: Job, seed: int) -> nn.Module:
+    """Return the model at the start of a run."""
     torch.manual_seed(seed)
     model = job.model()
     if job.optimizer == "muon":  # it steps matrices only
@@ -85,7 +86,7 @@ def train(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung)
 
 
 def _simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung) -> float:
-    model = _model(job, seed)
+    model = model_of(job, seed)
     samples = [job.indices(rank, ranks, seed) for rank in range(ranks)]
     plan = dopt.plans.slow_link(**rung.options)
     if method == "ddp":  # the mean gradient is that of all batches in one

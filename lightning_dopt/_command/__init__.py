@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Sequence
 from difflib import get_close_matches
+from importlib.util import find_spec
 from pathlib import Path
 
 __version__ = "0.2.0"
@@ -29,11 +30,14 @@ train, with Lightning's command line
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
   dopt slow -n 2 --mbit 20 --ms 25 -- COMMAND  any command behind emulated slow links, with the bytes of each node
 
-train at sites that share only a bucket or a folder
-  dopt fit -c RECIPE --trainer.strategy URL    start or join the run at s3://bucket/run, gs://..., az://... or /folder
-  dopt status URL                              its step, and for each site the rounds counted and missed
-  dopt stop URL                                end it after the next round
-  dopt export URL FOLDER                       its model
+train on any machines, through one encrypted port or a bucket
+  dopt host -- COMMAND ...                     open the port, train, and print the line for the other machines
+  dopt join INVITATION -- COMMAND ...          train on another machine, from the start or at any later time
+  dopt join URL -- COMMAND ...                 the same through s3://bucket/run, gs://..., az://... or /folder
+  dopt fit -c RECIPE --trainer.strategy URL    start or join the run at such an address, without restarts
+  dopt status RUN                              its step and machines; RUN is a machine's --dir, the invitation or the URL
+  dopt stop RUN                                end it after the next round
+  dopt export RUN FOLDER                       its model
 
 look before you train
   dopt data -c RECIPE --data.path PATH         what it would train on: splits, columns or classes, examples
@@ -70,6 +74,8 @@ COMMANDS = (
     "export",
     "status",
     "stop",
+    "host",
+    "join",
 )
 
 
@@ -117,6 +123,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
             from . import slow
 
             raise SystemExit(slow.main(words[1:]))
+        if words[0] in ("host", "join"):
+            from . import hosted
+
+            raise SystemExit(hosted.main(words[0], words[1:]))
+        if text is None and find_spec("torch") is None:  # as on a machine that only serves
+            raise BadInputError("needs torch; install it, or run this command on a machine that trains")
         if text is None and words[0] == "recipes":
             from . import recipes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from lightning_dopt._earlier import formats, table
 from lightning_dopt._earlier.lookup import resolve
@@ -58,8 +58,25 @@ def _of_format_0(value: Any) -> Any:
     return changed
 
 
+def adapting(plan: T) -> T:
+    """Return the plan that ``slow_link(sync_every=8)`` made while 8 was the default; any other component as it is.
+
+    Its rounds followed the link, and every saved configuration of that time has the 8 written out.
+    """
+    if not isinstance(plan, resolve("plan:Plan")):
+        return plan
+    earlier: Any = copy.copy(plan)
+    sizes = {sync.topology.site_size or 1 for sync in earlier}
+    if earlier.fit_link or not any(earlier.syncs == resolve("plans:slow_link")(within=size).syncs for size in sizes):
+        return plan
+    earlier.fit_link = True
+    return cast(T, earlier)
+
+
 def as_begun(stored: Any, version: int, component: T) -> T | None:
     """Return the component that a stored run had, if this call made it; ``None`` if the run had another one.
+
+    A plan counts as unchanged if the stored one is its :func:`adapting` form: only an engine that fits the link tells them apart.
 
     Args:
         stored: Its identity.
@@ -69,6 +86,8 @@ def as_begun(stored: Any, version: int, component: T) -> T | None:
     for candidate in (of_format(version, component), component):
         if difference(stored, candidate, "it") is None:
             return candidate
+    if difference(stored, adapting(component), "it") is None:
+        return component
     return None
 
 

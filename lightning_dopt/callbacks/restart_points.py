@@ -16,6 +16,7 @@ from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.lightning import VERSION, LightningModule, ModelCheckpoint, Trainer
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume import references, replica_files, tensors, whole_files
+from lightning_dopt.strategies.resume.own_paths import OwnPaths
 from lightning_dopt.strategies.resume.rank_files import mark_unfinished
 from lightning_dopt.strategies.resume.rank_store import stamped
 from lightning_dopt.strategies.resume.sharing import first_ranks
@@ -62,11 +63,12 @@ class RestartPoints(ModelCheckpoint):
         self._writer: ThreadPoolExecutor | None = None
         self._writing: Future[None] | None = None
         self._stop = threading.Event()
+        self._paths = OwnPaths()
 
     @property
     def path(self) -> str:
-        """Path of the file that lists the replicas."""
-        return f"{self.dirpath}/last.ckpt"
+        """Path of the file that lists the replicas, on this machine."""
+        return self._paths.here(f"{self.dirpath}/last.ckpt")
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse strategies and plans without rounds."""
@@ -85,6 +87,7 @@ class RestartPoints(ModelCheckpoint):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Create a name for the saves of this fit, the same on all ranks."""
+        self._paths = _strategy(trainer).store.paths
         if trainer.is_global_zero:
             replica_files.announce(self.path)
         self._run = trainer.strategy.broadcast(replica_files.new_run())

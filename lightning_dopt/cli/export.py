@@ -51,7 +51,8 @@ def _parser() -> OneLine:
         description="Write the mean model of a checkpoint for transformers, peft or timm; any other as safetensors.",
     )
     parser.add_argument(
-        "checkpoint", help="a file, the folder of a sharded checkpoint, an address such as s3://..., or a run of sites"
+        "checkpoint",
+        help="a file, the folder of a sharded checkpoint, or an address such as s3://...; or a run, as for `dopt status`",
     )
     parser.add_argument("folder", help="where to write the model")
     parser.add_argument("--overwrite", action="store_true", help="replace a model in the folder; other files stay")

@@ -13,6 +13,7 @@ from jsonargparse import get_loader, set_loader
 from yaml import YAMLError
 
 from lightning_dopt import plans, strategies
+from lightning_dopt._earlier import configurations
 from lightning_dopt._utils import names as _names
 from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt._utils.part import Part
@@ -219,6 +220,7 @@ def _load(text: str) -> Any:
     for part in (value, *(value.get(command) for command in LIGHTNING)) if isinstance(value, dict) else ():
         trainer = part.get("trainer") if isinstance(part, dict) else None
         if isinstance(trainer, dict) and "strategy" in trainer:
+            configurations.migrate(text, trainer["strategy"])
             trainer["strategy"] = spelled_out("strategy", trainer["strategy"])
     return value
 

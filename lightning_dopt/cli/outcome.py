@@ -18,7 +18,7 @@ from lightning_dopt.callbacks.run_state import Traffic, last_step, seconds_allow
 from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
 from lightning_dopt.strategies.resume.rank_files import mark_unfinished
-from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy
+from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, hosted
 
 _SECRET = re.compile(r"secret|password|(access|account|api|sas)_key|[._]token\b|://[^/\s]*@", re.IGNORECASE)
 """A command line with such a word is not repeated in a log."""
@@ -29,6 +29,8 @@ class _Saved:
     path: str
     step: int | None = None
     resumes: bool = True
+    alone: bool = False
+    """Whether this rank has written it by itself, after the loss of the other machines."""
 
 
 class Outcome(Callback):
@@ -129,30 +131,38 @@ class Outcome(Callback):
         if points and (self._saved is None or self._saved.step != trainer.global_step):
             written = "://" in points[0] or os.path.exists(points[0])
             return _Saved(points[0]) if written else self._saved
+        rescued = getattr(trainer.strategy, "rescued", None)
+        if self._saved is None and rescued is not None:
+            return _Saved(rescued, alone=True)
         return self._saved
 
     def _checkpoint(self, trainer: Any) -> str:
         saved = self._newest(trainer)
         if saved is None:
             return "none was written"
-        where = " on the machine of rank 0" if trainer.global_rank else ""
+        where = " on the machine of rank 0" if trainer.global_rank and not saved.alone else ""
+        if saved.alone:
+            where = f", with the replica of rank {trainer.global_rank} alone"
         return (
             f"{_short(saved.path)}{where}{_unless_now(trainer, saved.step)}{'' if saved.resumes else ', weights only'}"
         )
 
     def _export(self, trainer: Any) -> str:
         saved = self._newest(trainer)
+        if trainer.global_rank and _url(trainer) is None:  # only the machine of rank 0 has the main file
+            return ""
         source = _url(trainer) or (saved and _short(saved.path))
         return shlex.join(["dopt", "export", source, "my_model"]) if source and not trainer.fast_dev_run else ""
 
     def _resume(self, trainer: Any, *more: str) -> str:
         saved, options = self._newest(trainer), list(more)
         if saved is not None and saved.resumes:
-            is_last = self._wants_last and Path(saved.path).name.startswith("last")
+            is_last = self._wants_last and (saved.alone or Path(saved.path).name.startswith("last"))
             options += [] if is_last else ["--ckpt_path", _short(saved.path)]
         elif _url(trainer) is None:  # a site needs no checkpoint to join again
             return ""
-        if self._command is None or "TORCHELASTIC_RUN_ID" in os.environ or _SECRET.search(" ".join(self._command)):
+        has_launcher = "TORCHELASTIC_RUN_ID" in os.environ or hosted.is_launched()
+        if self._command is None or has_launcher or _SECRET.search(" ".join(self._command)):
             return f"the same command, with {shlex.join(options)}" if options else "the same command"
         words = _without_ckpt_path(self._command) if "--ckpt_path" in options else self._command
         where = "   # on every machine, started as before" if trainer.num_nodes > 1 else ""
@@ -164,8 +174,13 @@ def _lost_patience(trainer: Any) -> bool:
 
 
 def _url(trainer: Any) -> str | None:
+    """Return the run of a site as ``dopt export`` takes it."""
     strategy = trainer.strategy
-    return str(strategy.url) if isinstance(strategy, SiteStrategy | ShardedSiteStrategy) else None
+    if not isinstance(strategy, SiteStrategy | ShardedSiteStrategy):
+        return None
+    if hosted.is_launched() and strategy.url == os.environ.get(hosted.STORE):
+        return _short(str(hosted.folder()))
+    return str(strategy.url)
 
 
 def _unless_now(trainer: Any, step: int | None) -> str:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-defined]
 
-from lightning_dopt._earlier.formats import FORMAT
+from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.cli import names
@@ -30,6 +30,8 @@ from lightning_dopt.lightning import (
     Trainer,
 )
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
+from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.resume.rank_files import HasStore
 from lightning_dopt.strategies.resume.whole_files import WholeFiles
 from lightning_dopt_command import BadInputError, recipe_imports, recipes
@@ -68,7 +70,7 @@ class DoptCLI(LightningCLI):
         """See ``LightningCLI``."""
         parser = LightningParser(**{"parser_mode": names.MODE, **kwargs})
         parser.add_argument("-c", "--config", action=ActionConfigFile, help="path of a YAML file; later options win")
-        parser.dump_header = [*(parser.dump_header or []), f"lightning_dopt format {FORMAT}"]
+        parser.dump_header = [*(parser.dump_header or []), HEADER]
         return parser
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
@@ -120,6 +122,8 @@ class DoptCLI(LightningCLI):
     def fit(self, **kwargs: Any) -> None:
         """Train, log the time, and end with lines that say how the run has ended."""
         trainer: Any = self.trainer
+        if not isinstance(trainer.strategy, BaseStrategy):  # ours check this themselves
+            refuse_hosted_run(type(trainer.strategy).__name__)
         if not self._reports:
             trainer.fit(**kwargs)
             return

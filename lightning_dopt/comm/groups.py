@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 _MARGIN = 30.0
 """Seconds before the timeout at which a rank gives up on a device: at the timeout NCCL ends the process."""
+_UNUSED_TAG = 2**30
 
 
 def device_of(group: dist.ProcessGroup | None = None) -> torch.device:
@@ -66,6 +67,17 @@ def connect(group: dist.ProcessGroup) -> None:
     token = torch.zeros(1, dtype=torch.int32, device=kind)
     dist.all_reduce(token, group=group)
     token.item()  # with NCCL the all-reduce returns before it has run
+
+
+def disconnect(group: Any) -> None:
+    """Close the gloo connections of a group, so that its operations fail, also those that other threads wait for.
+
+    Gloo has no call for that, but does it when a wait times out.
+    """
+    for other in range(group.size()):
+        if other != group.rank():
+            with suppress(RuntimeError):  # also raised by a group that has no backend for the CPU
+                group.recv([torch.zeros(1, device="cpu")], other, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 def patience(timeout: timedelta) -> float:

@@ -66,6 +66,8 @@ class PartitionSampler(DistributedSampler[int]):
         # One replica: the data set of this sampler is the part, which no other rank uses.
         super().__init__(range(len(self.indices)), num_replicas=1, rank=0, shuffle=shuffle, seed=seed)  # type: ignore[arg-type]
         self.num_samples = self.total_size = self.length
+        self.start = 0
+        """The place in the sequence of passes at which epoch 0 begins."""
         self.order = self.indices[:0]
         """The samples of the epoch that was begun last, in their order."""
 
@@ -73,7 +75,7 @@ class PartitionSampler(DistributedSampler[int]):
         return self.length
 
     def __iter__(self) -> Iterator[int]:
-        size, start = len(self.indices), self.epoch * self.length
+        size, start = len(self.indices), self.start + self.epoch * self.length
         first, last = start // size, (start + self.length - 1) // size
         passes = torch.cat([self._pass(k) for k in range(first, last + 1)])
         offset = start - first * size

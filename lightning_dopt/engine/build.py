@@ -20,7 +20,7 @@ from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.outer.optimizers import Inner
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, tracker_lane
+from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.topology import Complete, Sites
 from lightning_dopt.topology.weights import RowNormalised
 
@@ -216,7 +216,7 @@ class Builder:
 
 def _halves(lane: Lane) -> tuple[Lane, Lane]:
     """Split a lane between the two tensors that are nearest to its middle; with one tensor the second half is empty."""
-    count = min(range(1, len(lane.fields)), key=lambda k: abs(2 * lane.fields[k].offset - lane.numel), default=1)
+    count = middle(lane.fields, lane.numel)
     cut = sum(field.numel for field in lane.fields[:count])
     second = [replace(field, offset=field.offset - cut) for field in lane.fields[count:]]
     return Lane(lane.live[:cut], lane.fields[:count]), Lane(lane.live[cut:], second)

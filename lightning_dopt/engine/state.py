@@ -112,7 +112,10 @@ class EngineState:
     def load_schedules(self, state: dict[str, Any]) -> None:
         """Continue the schedules of :meth:`schedules`, with anchors taken from the parameters as they are now."""
         version = state.get("defaults", formats.FORMAT)
-        self._continue_with(defaults.of_format(version, self._given), version)
+        plan = defaults.of_format(version, self._given)
+        if "rung" in state:
+            plan = defaults.adapting(plan)
+        self._continue_with(plan, version)
         self.step = int(state["step"])
         self._load_ends(state["ends"])
         if self.fitter is not None:
@@ -170,6 +173,8 @@ class EngineState:
         plan = defaults.as_begun(stored, state["defaults"], self._given)
         if plan is None:
             return difference(stored, defaults.of_format(state["defaults"], self._given), "plan")
+        if "fitter" in state:
+            plan = defaults.adapting(plan)
         self._continue_with(plan, state["defaults"])
         return None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Any
 
 from lightning_dopt._earlier.options import of_slow_link
@@ -17,12 +18,22 @@ from lightning_dopt.schedules import Every
 from lightning_dopt.topology import Complete, Hierarchical, Sites
 from lightning_dopt.what import Fragment
 
-_ROUND = 8
+
+class Rounds(IntEnum):
+    """The default of ``sync_every``: rounds begin at 8 steps and follow the link. A saved configuration has its name.
+
+    It equals 8, but can be told from an 8 that the user gives.
+    """
+
+    adaptive = 8
+
+    def __repr__(self) -> str:
+        return str(self.value)
 
 
 @method_options
 def slow_link(
-    sync_every: int = _ROUND,
+    sync_every: Rounds | int = Rounds.adaptive,
     *,
     fragments: int | None = None,
     overlap: int | None = None,
@@ -37,14 +48,15 @@ def slow_link(
     bits, and training continues while it travels. :class:`~lightning_dopt.outer.ScaledNesterov` moves the anchor along the mean.
     Each rank keeps the progress that it has made meanwhile.
 
-    Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.ladder`). Another ``sync_every`` than 8, or any
-    of ``fragments``, ``overlap``, ``bits`` and ``codec``, pins them: the run then does not depend on times.
+    Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.ladder`). Any of ``sync_every``,
+    ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them: the run then does not depend on times.
 
     The defaults are our best advice, and may improve. With ``outer_lr`` or ``outer_momentum`` (0.7 and 0.5 unless given) the
     rule is that of :func:`streaming_diloco` with ``alpha=0.5``, and is pinned.
 
     Args:
-        sync_every: Optimizer steps between two sends of one fragment, at least 1.
+        sync_every: Optimizer steps between two sends of one fragment, at least 1. Left out, it follows the link, or
+            is 8 if another option fixes the rounds.
         fragments: Number of fragments, of about equal size; ``None`` means 2, or 1 if ``sync_every`` is 1. A model may have
             fewer tensors than fragments.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of ``sync_every``,
@@ -62,6 +74,11 @@ def slow_link(
     Source: Douillard et al., "Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch",
     arXiv 2501.18512, for fragments and overlap; equal singular values are those of :func:`isoloco`, here before the mean.
     """
+    fixed = any(option is not None for option in (fragments, overlap, bits, codec))
+    if sync_every is Rounds.adaptive:
+        sync_every = sync_every.value
+    else:
+        fixed = True
     check_int("slow_link", "sync_every", sync_every, 1)
     check_int("slow_link", "within", within, 1)
     count = min(2, sync_every) if fragments is None else check_int("slow_link", "fragments", fragments, 1)
@@ -76,7 +93,7 @@ def slow_link(
         raise ValueError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
     packing = codec_of(bits or 4) if codec is None else codec
     streaming = of_slow_link(**earlier)
-    outer: Outer | None = ScaledNesterov(round(0.7 * min(1.0, sync_every / _ROUND) ** 0.5, 2))
+    outer: Outer | None = ScaledNesterov(round(0.7 * min(1.0, sync_every / Rounds.adaptive.value) ** 0.5, 2))
     merge: Merge = Rebase()
     at_once = Blocking()
     if streaming is not None:
@@ -96,5 +113,4 @@ def slow_link(
         for p in range(count)
     ]
     in_sites = [Sync(what="gradients", topology=Sites(within))] if within > 1 else []
-    pinned = sync_every != _ROUND or any(option is not None for option in (fragments, overlap, bits, codec, streaming))
-    return Plan([*in_sites, *rounds], fit_link=not pinned)
+    return Plan([*in_sites, *rounds], fit_link=not fixed and streaming is None)

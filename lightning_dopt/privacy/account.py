@@ -12,6 +12,8 @@ from lightning_dopt.lightning import Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.budget import Budget, SharedHistory
 from lightning_dopt.privacy.journal import FOLDER, Journal
 from lightning_dopt.strategies import ReplicaStrategy
+from lightning_dopt.strategies.resume.own_paths import OwnPaths
+from lightning_dopt.strategies.resume.rank_files import HasStore
 
 State = dict[str, Any]
 
@@ -66,8 +68,12 @@ class Account:
         savers = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
         folders = [str(folder) for folder in savers if folder and not trainer.fast_dev_run]  # type: ignore[attr-defined]
         resumed = [folder_of(trainer.ckpt_path)] if loaded is not None and trainer.ckpt_path else []
+        paths = trainer.strategy.store.paths if isinstance(trainer.strategy, HasStore) else OwnPaths()
         if loaded is not None:
-            self._recover(trainer, loaded, journal.read([*resumed, *folders, *_local(loaded["folders"])]))
+            places = [place for folder in [*resumed, *folders] for place in paths.places(folder)]
+            self._recover(trainer, loaded, journal.read([*places, *_local(loaded["folders"])]))
+        folders = [paths.here(folder) for folder in folders]
+        resumed = [paths.here(folder) for folder in resumed]
         journal.write(self._budget.history, self.batches)
         for folder in folders:
             journal.keep_in(folder)

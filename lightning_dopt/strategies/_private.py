@@ -86,9 +86,14 @@ def received_sigterm(trainer: Any) -> None:
     trainer._signal_connector.received_sigterm = True
 
 
-def is_lost_connection(error: Exception) -> bool:
+def is_lost_connection(error: BaseException) -> bool:
     """Whether an error of ``torch.distributed`` is a lost connection, not a wrong argument; gloo's are RuntimeErrors."""
-    return isinstance(error, dist.DistError) or "gloo" in str(error) or "NCCL" in str(error)
+    return isinstance(error, dist.DistError) or any(word in str(error) for word in ("gloo", "NCCL", "pair closure"))
+
+
+def process_groups() -> list[Any]:
+    """Return the process groups of this process, which torch does not list in public."""
+    return list(dist.distributed_c10d._world.pg_map)
 
 
 def layer_sync(strategy: Any) -> object | None:
@@ -106,6 +111,12 @@ def unwrap_optimizer(optimizer: Any) -> Any:
     return getattr(optimizer, "_optimizer", optimizer)
 
 
+def count_collectives() -> int:
+    """The number of collectives that this rank has started in the default process group."""
+    group: Any = dist.group.WORLD
+    return int(group._get_sequence_number_for_group())
+
+
 def is_compiled(module: Any) -> bool:
     """Whether a module was given to the Trainer as the result of ``torch.compile``."""
     return getattr(module, "_compiler_ctx", None) is not None
@@ -121,6 +132,24 @@ def uncompile_copy(copy: Any) -> None:
 def dump_checkpoint(trainer: Any, weights_only: bool = False) -> dict[str, Any]:
     """The checkpoint that ``Trainer.save_checkpoint`` would write. With ``weights_only`` no hook of a callback is called."""
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=weights_only)
+
+
+def skip_steps(trainer: Any, steps: int) -> None:
+    """Move ``global_step`` and the step of loggers forward; both are read-only properties of the loops' counters."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        counts = loop.automatic_optimization.optim_progress.optimizer.step.total
+    else:
+        counts = loop.manual_optimization.optim_step_progress.total
+    counts.ready += steps
+    counts.completed += steps
+    loop._batches_that_stepped += steps
+
+
+def next_save(trainer: Any) -> float:
+    """Return the next step at which a ``ModelCheckpoint(every_n_train_steps=...)`` saves; it would miss one that is skipped."""
+    periods = [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
+    return min(((trainer.global_step // n + 1) * n for n in periods if n), default=float("inf"))
 
 
 def resume_from(trainer: Any, checkpoint: dict[str, Any]) -> None:
@@ -171,6 +200,14 @@ def save_last(trainer: Any) -> None:
         due = isinstance(saver, ModelCheckpoint) and saver.save_last is True and not trainer.fast_dev_run
         if due and trainer.global_step and saver._last_global_step_saved != trainer.global_step:
             saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+
+
+def folder_of_stale_last(trainer: Any) -> str | None:
+    """Return the folder of the first ``ModelCheckpoint(save_last=True)``, unless it has saved this step."""
+    for saver in trainer.callbacks:
+        if isinstance(saver, ModelCheckpoint) and saver.save_last and not trainer.fast_dev_run:
+            return None if saver._last_global_step_saved == trainer.global_step else str(saver.dirpath)
+    return None
 
 
 def is_training(module: Any) -> bool:

@@ -6,8 +6,11 @@ from typing import Any
 
 from lightning_dopt import plans
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.plans.slow_link import Rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.sites import SiteStrategy, hosted
 
+_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer_lr", "outer_momentum")
 _ABSENT = None
 """Not a literal in the calls, which jsonargparse would take for the default, and write into every saved configuration."""
 
@@ -21,11 +24,15 @@ class SlowLinkStrategy(ReplicaStrategy):
         trainer = Trainer(devices=1, num_nodes=2, max_steps=1000, strategy=strategy)
         trainer.fit(module, data)
 
-    Without options it measures its steps and messages, and logs a line with the rounds and bits that it takes. Another
-    ``sync_every`` than 8, or any of ``fragments``, ``overlap``, ``bits`` and ``codec``, pins them.
+    Without options it measures its steps and messages, and logs a line with the rounds and bits that it takes. Any of
+    ``sync_every``, ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them.
+
+    In a process that ``dopt host`` or ``dopt join`` has started, this call returns a :class:`SiteStrategy` with the same plan:
+    the machine then takes part in the hosted run, and its own devices average their gradients in every step.
 
     Args:
-        sync_every: Optimizer steps per round, at least 1.
+        sync_every: Optimizer steps per round, at least 1. Left out, it follows the link, or is 8 if another option
+            fixes the rounds.
         fragments: Parts of the model that are sent at different steps; ``None`` means 2.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of a round.
         bits: Bits per parameter, 4 or 1; ``None`` means 4.
@@ -40,9 +47,20 @@ class SlowLinkStrategy(ReplicaStrategy):
 
     _popped_options = ("outer_lr", "outer_momentum")
 
+    @classmethod
+    def _replacement(cls, *args: Any, **options: Any) -> Any:
+        """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
+        if not hosted.is_launched():
+            return None
+        if cls is not SlowLinkStrategy:
+            raise ValueError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
+        options.pop("within", _ABSENT)  # all devices of a machine are one site
+        of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
+        return SiteStrategy(plan=plans.slow_link(*args, **of_plan), **hosted.options_for_site(cls.__name__, options))
+
     def __init__(
         self,
-        sync_every: int = 8,
+        sync_every: Rounds | int = Rounds.adaptive,
         *,
         fragments: int | None = None,
         overlap: int | None = None,

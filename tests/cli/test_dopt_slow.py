@@ -227,3 +227,37 @@ def test_bad_options_end_with_one_line(capfd, words, message):
 def test_it_imports_no_torch():
     script = "import sys, lightning_dopt_command.slow; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], env=ENVIRONMENT, check=True)
+
+
+INTERFACES = """
+import os, socket
+from lightning_dopt_command import emulated
+before = os.environ["GLOO_SOCKET_IFNAME"]
+emulated.forget_interface()
+print(*map(socket.gethostbyname, ("node0", "node1")), before, os.environ.get("GLOO_SOCKET_IFNAME"))
+"""
+
+
+@needs_nodes
+def test_a_node_has_the_hosts_file_of_debian(tmp_path):
+    _, out, err = run(tmp_path, *python(INTERFACES))
+    assert sorted(out.splitlines()) == ["127.0.1.1 10.77.0.2 eth0 None", "[1] 10.77.0.1 127.0.1.1 eth0 None"], err
+
+
+BASELINE = """
+import os, torch, torch.distributed as dist
+if os.environ["RANK"] == "1":
+    import lightning_dopt
+    assert os.environ["_DOPT_CHOSEN_INTERFACE"] == "eth0"
+dist.init_process_group("gloo")
+dist.all_reduce(total := torch.ones(1))
+assert total == 2
+dist.destroy_process_group()
+"""
+
+
+@needs_nodes
+@pytest.mark.slow
+def test_gloo_connects_without_the_package_and_with_its_own_choice(tmp_path):
+    status, _, err = run(tmp_path, *python(BASELINE))
+    assert status == 0, err

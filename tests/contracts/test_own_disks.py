@@ -359,3 +359,75 @@ def test_mounts_without_fsync_are_written_to_and_failing_disks_are_not(number, r
     else:
         WholeFiles().save_checkpoint({}, tmp_path / "x.ckpt")
     assert (tmp_path / "x.ckpt").exists() != raises
+
+
+# ---------------------------------------------------------------------- machines with other home folders
+
+
+@pytest.fixture
+def homes(tmp_path):
+    folders = [tmp_path / "alice", tmp_path / "bob"]
+    for folder in folders:
+        folder.mkdir()
+    return folders
+
+
+def at_home(homes, job):
+    def there(rank):
+        os.environ.update(NODE_RANK=str(rank), LOCAL_RANK="0")
+        os.chdir(homes[rank])
+        return job()
+
+    return on_ranks(there, timeout=100)
+
+
+def ranks_with_files(home):
+    return {int(file.name[:5]) for file in home.glob("**/*.replicas/*/*.ckpt")}
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_a_relative_folder_is_relative_on_each_machine(homes, name):
+    at_home(homes, lambda: train(name, 7, [saver("run")]))
+    assert [ranks_with_files(home) for home in homes] == [{0}, {1}]
+    at_home(homes, lambda: resumes_exactly(name, [saver("run")]))
+    kept = [{folder.name for folder in home.glob("run/*.replicas")} for home in homes]
+    assert kept[0] == kept[1]
+    assert len(list(homes[1].glob("run/last.ckpt.replicas/*"))) == 1
+
+
+def test_the_default_folder_and_restart_points_are_on_each_machine(homes):
+    def job():
+        options = {"callbacks": [saver(None), RestartPoints("points")], "enable_checkpointing": True, "num_nodes": 2}
+        made = trainer(STRATEGIES["diloco"](), 1, max_steps=9, default_root_dir=None, **options)
+        made.fit(Regressor(), regression(64))
+
+    at_home(homes, job)
+    for folder in ("checkpoints", "points"):
+        assert [ranks_with_files(home / folder) for home in homes] == [{0}, {1}]
+
+
+@pytest.mark.parametrize("name", cases("diloco", "sharded"))
+def test_files_under_the_path_of_rank_0_are_still_found(homes, name):
+    """Earlier releases put them there, on the second machine's own disk."""
+    nodes = Nodes(homes[0].parent)
+    folders = [nodes.place, homes[1]]
+
+    def from_folder(job):
+        return lambda rank: (os.chdir(folders[rank]), job())[1]
+
+    nodes.run(from_folder(lambda: train(name, 7, [saver(nodes.place / "run")])))
+    assert ranks_with_files(nodes.disks[1]) == {1}
+    nodes.run(from_folder(lambda: resumes_exactly(name, [saver("run")])))
+    assert ranks_with_files(homes[1]) == {1}
+
+
+def test_a_machine_that_cannot_write_is_refused_before_the_first_step(homes):
+    (homes[1] / "run").write_text("a file in place of the folder")
+
+    def job():
+        watch = Watch()
+        with pytest.raises(OSError, match=r"cannot write checkpoints to .*bob/run/a on node 1 .*relative path"):
+            train("diloco", 7, [saver("run/a")], watch=watch)
+        return watch.first
+
+    assert at_home(homes, job) == [None, None]

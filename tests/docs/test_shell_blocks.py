@@ -1,7 +1,7 @@
 """The shell blocks of the README and the guides run as typed, page by page, in a folder with what their text presumes.
 
 Other machines are loopback, a bucket is a folder, models of the hub are tiny ones in folders of the same names, and
-training ends after a few steps. Python programs are forks, since a new interpreter imports torch for ten seconds.
+training ends after a few steps. Most Python programs are forks, since a new interpreter imports torch for ten seconds.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.test_host_and_join import until
 from tests.support import tiny_lm
 from tests.support.forked import Forked
 from tests.support.full import FULL
@@ -100,6 +101,8 @@ def jobs(block):
         if "train.py" in words:
             Path("train.py").write_text(script(line))
         together.append((words, env))
+        if words[:2] == ["dopt", "host"]:  # the next command joins it
+            continue
         if "NODE_RANK" in exported and "fit" in words:  # the comment says: the same on the second machine
             together.append((words, env | {"NODE_RANK": "1"}))
         if "--node-rank=0" in words:
@@ -110,11 +113,34 @@ def jobs(block):
     assert not together
 
 
+def launch(words, env, log):
+    """Start ``dopt host`` here, or ``dopt join`` in a copy of this folder. The host's command waits until the other has come."""
+    cut = words.index("--")
+    launcher, command = words[1:cut], words[cut + 1 :]
+    command = [*PROGRAMS[command[0]], *command[1:], *(SHORT if "fit" in command else [])]
+    if launcher[0] == "host":
+        folder = "."
+        shutil.rmtree("other", ignore_errors=True)
+        shutil.copytree(".", "other")
+        launcher += ["--port", str(free_port()), "--bind", "127.0.0.1"]
+        command = ["sh", "-c", 'until [ -e other/dopt_run/machine.json ]; do sleep 0.1; done; exec "$@"', "-", *command]
+    else:
+        folder = "other"
+        until(Path("dopt_run/invitation").exists)
+        launcher[launcher.index("INVITATION")] = Path("dopt_run/invitation").read_text().strip()
+    line = [sys.executable, "-m", "lightning_dopt_command", *launcher, "--", *command]
+    return subprocess.Popen(line, cwd=folder, env=env, stdout=log, stderr=log, start_new_session=True)
+
+
 def run(job):
     """Run commands at the same time; all must succeed."""
     started = []
     try:
         for number, (words, env) in enumerate(job):
+            if words[:2] in (["dopt", "host"], ["dopt", "join"]):
+                with open(f"log{number}", "w") as log:
+                    started.append(launch(words, env, log))
+                continue
             short = SHORT if "fit" in words else []
             bind = ["--bind", f"127.0.0.1:{free_port()}"] if "workers" in words and "--total" not in words else []
             command = [*PROGRAMS[words[0]], *words[1:2], *bind, *words[2:], *short]

@@ -8,6 +8,8 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt._earlier.defaults import as_begun, is_text_of
+from lightning_dopt._utils.identity import identity
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.forecast.closed_form import closed_form, settled
@@ -167,6 +169,42 @@ def test_a_resumed_run_goes_on_from_its_rung(n, within):
         resumed.engines[rank].load_state_dict(copy.deepcopy(first.engines[rank].state_dict()))
     assert rungs(resumed) == rungs(first) != {RUNGS[0]}
     assert torch.equal(weights(resumed.run(30).finish()), weights(first.run(30).finish()))
+
+
+@pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 2)])
+def test_a_run_that_adapted_continues_so_with_the_8_of_its_saved_configuration(n, within):
+    link = dopt.Link(mbit=0.001, ms=5)
+    first = last = simulation(link, n, within=within).run(23)
+    for _ in range(2):  # the resumed run's own checkpoint opens, too
+        for run in {first, last}:
+            lockstep([engine.land() for engine in run.engines])
+        resumed = simulation(link, n, within=within, sync_every=8)
+        assert resumed.engines[0].fitter is None
+        with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
+            for rank in range(n):
+                for name, parameter in resumed.replicas[rank].items():
+                    parameter.data.copy_(last.replicas[rank][name])
+                resumed.engines[rank].load_state_dict(copy.deepcopy(last.engines[rank].state_dict()))
+        assert torch.equal(weights(resumed.run(30)), weights(first.run(30)))
+        last = resumed
+
+
+def test_the_8_of_a_saved_configuration_with_another_number_of_ranks():
+    first, other = simulation(SLOW).run(23), simulation(n=3, sync_every=8)
+    with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
+        for engine in other.engines:
+            engine.load_schedules(first.engines[0].schedules())
+    assert rungs(other.run(20)) == rungs(first)
+
+
+def test_the_8_of_a_saved_configuration_changes_nothing_where_rounds_never_adapted():
+    fixed, stored = plans.slow_link(8), identity(plans.slow_link())
+    assert as_begun(stored, 3, fixed) is fixed  # sites take any other object for the rule of 0.1.0
+    assert as_begun(stored, 3, plans.slow_link(9)) is None
+    assert is_text_of(repr(plans.slow_link()), fixed)
+    alone = simulation(n=1, sync_every=8)
+    alone.engines[0].load_state_dict(simulation(n=1).run(16).engines[0].state_dict())
+    assert alone.engines[0].step == 16
 
 
 def test_another_number_of_ranks_keeps_the_rung():

@@ -1,5 +1,6 @@
 """The main jobs as a user runs them: two nodes with disks of their own behind 20 Mbit/s, stopped, resumed, exported.
 
+The nodes have the hosts file of Debian, different home folders, and only the three variables of the guide to two machines.
 It needs nothing of the checkout, so that it also tests the installed wheel from an empty folder.
 """
 
@@ -23,6 +24,14 @@ pytestmark = [pytest.mark.pretrained, pytest.mark.slow, pytest.mark.timeout(1800
 DOPT = [sys.executable, "-m", "lightning_dopt_command"]
 CANNOT_MAKE_NODES = 125
 
+# Runs a command in the home folder of this node, without the other variables that `dopt slow` sets.
+AT_HOME = """
+unset RANK WORLD_SIZE LOCAL_RANK LOCAL_WORLD_SIZE GROUP_RANK TORCHELASTIC_RUN_ID
+unset GLOO_SOCKET_IFNAME NCCL_SOCKET_IFNAME TP_SOCKET_IFNAME
+export HF_HOME="${HF_HOME:-${XDG_CACHE_HOME:-$HOME/.cache}/huggingface}" HOME="$PWD/home$NODE_RANK"
+cd && exec "$@"
+"""
+
 # The nodes import this from their working directory. It holds training until the signal is sent, however fast the machine is.
 WITNESS = """
 import os, time
@@ -40,15 +49,16 @@ class Witness(Callback):
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> list[Path]:
-    """The disks of two nodes."""
+    """The home folders on the disks of two nodes."""
     trial = subprocess.run(
         [*DOPT, "slow", "--mbit=20", "--disks=disks", "--", "true"], cwd=tmp_path, capture_output=True, text=True
     )
     if trial.returncode == CANNOT_MAKE_NODES:
         pytest.skip(trial.stderr.strip())
     assert trial.returncode == 0, trial.stderr
-    disks = [tmp_path / "disks" / f"node{k}" for k in range(2)]
+    disks = [tmp_path / "disks" / f"node{k}" / f"home{k}" for k in range(2)]
     for disk in disks:
+        disk.mkdir()
         (disk / "witness.py").write_text(WITNESS)
     return disks
 
@@ -60,7 +70,7 @@ def steps(disk: Path) -> list[int]:
 
 def train_stop_resume_export(nodes: list[Path], recipe: str, total: int, options: str) -> tuple[Path, float, list[int]]:
     """Returns the folder of the export, the last validation loss, and the bytes that each node sent in both runs."""
-    root, run = nodes[0].parent.parent, Path("runs", recipe.replace("/", "_"))
+    root, run = nodes[0].parents[2], Path("runs", recipe.replace("/", "_"))
     command = [
         *DOPT,
         "slow",
@@ -76,6 +86,7 @@ def train_stop_resume_export(nodes: list[Path], recipe: str, total: int, options
         str(root / "link.json"),
         "--",
     ]
+    command += ["sh", "-c", AT_HOME, "sh"]
     command += [*DOPT, "fit", "-c", recipe, "--trainer.num_nodes=2", "--trainer.devices=1", "--trainer.accelerator=cpu"]
     command += ["--trainer.enable_progress_bar=false", "--trainer.callbacks+=witness.Witness", *options.split()]
     sent = np.zeros(2, dtype=int)
@@ -97,10 +108,13 @@ def train_stop_resume_export(nodes: list[Path], recipe: str, total: int, options
         if stop:
             assert 2 <= len(steps(nodes[0])) < total, said
             assert (nodes[0] / run / "checkpoints" / "last.ckpt").exists(), said
+            assert said.count("SIGTERM received") == 2, said
         else:
             assert status == 0, said
         sent += json.loads((root / "link.json").read_text())["sent"]
     assert steps(nodes[0]) == steps(nodes[1]) == list(range(1, total + 1)), said  # no step is lost, none repeated
+    assert list(nodes[1].parent.iterdir()) == [nodes[1]]  # nothing is under the first node's path
+    assert list((nodes[1] / run).glob("checkpoints/last.ckpt.replicas/*/00001-of-00002.ckpt"))
     subprocess.run(
         [*DOPT, "export", str(run / "checkpoints" / "last.ckpt"), str(root / "model")], cwd=nodes[0], check=True
     )

@@ -2,12 +2,17 @@
 
 import json
 import zipfile
+from pathlib import Path
 
 import pytest
 import torch
 
+from lightning_dopt import plans
 from lightning_dopt.strategies.sites.runtime.model import read_model
-from tests.releases import sites
+from tests.releases import hosted, sites
+from tests.support.virtual_host import small
+from tests.support.virtual_sites import Run
+from tests.support.virtual_store import run_virtually
 
 pytestmark = pytest.mark.trainer
 pytest.importorskip("cryptography")
@@ -30,3 +35,17 @@ def test_its_export_is_the_model_of_its_newest_round(tmp_path, monkeypatch):
     assert model["step"] == 16
     floats = [name for name, value in saved.items() if value.is_floating_point()]
     torch.testing.assert_close([model["state_dict"][name] for name in floats], [saved[name] for name in floats])
+
+
+def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
+    zipfile.ZipFile(hosted.FILE).extractall(tmp_path)
+    expected, model = json.loads((tmp_path / "model.json").read_text()), read_model(str(tmp_path / "run"))
+    assert model["step"] == expected["step"]
+    torch.testing.assert_close([model["state_dict"]], tensors([expected["weights"]]))
+
+    run = Run(plans.slow_link(), expected["step"] + 20, tensors=small)
+    for file in filter(Path.is_file, (tmp_path / "run").rglob("*")):
+        run.bucket.write(str(file.relative_to(tmp_path / "run")), file.read_bytes())
+    site = run_virtually(run.site(0))
+    assert site.skipped >= expected["step"]
+    assert site.head.reached == run.steps

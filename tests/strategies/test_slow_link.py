@@ -78,7 +78,7 @@ def test_the_same_call_made_the_streaming_rule_in_format_3(options):
 
 
 @pytest.mark.parametrize(
-    "options", [{"sync_every": 16}, {"fragments": 2}, {"overlap": 3}, {"bits": 4}, {"outer_lr": 1}]
+    "options", [{"sync_every": 8}, {"sync_every": 16}, {"fragments": 2}, {"overlap": 3}, {"bits": 4}, {"outer_lr": 1}]
 )
 def test_an_option_pins_it(options):
     assert plans.slow_link().fit_link

@@ -124,7 +124,7 @@ class Run:
         return await asyncio.gather(*sites)
 
     def note(self, site):
-        if self.watches and getattr(site, "noted", None) is not site.head:
+        if self.watches and getattr(site, "noted", None) is not site.head and not site.history.changing:
             site.noted = site.head
             anchors = b"".join(anchor.values.numpy().tobytes() for anchor in site.history.anchors.values())
             self.seen.setdefault(site.head.step, set()).add((site.head.digest, hashlib.sha256(anchors).hexdigest()))

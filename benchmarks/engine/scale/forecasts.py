@@ -37,6 +37,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "masha": {"refresh": 0.7},
     "fsgld": {"fit": 4},
     "fish_mask": {"batches": 2},
+    "slow_link": {"sync_every": 2},
 }
 """Options that suit four ranks and this model, and bring rare syncs into the run."""
 

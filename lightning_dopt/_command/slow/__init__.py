@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 
 from . import nodes, sandbox
+from .faults import Faults
 from .kernel import SetupError
 from .links import Links, interface_bytes
 from .options import Options, UsageError, parse
@@ -41,7 +42,10 @@ def missing(ms: float = 0.0) -> str | None:
 def _run(options: Options, signals: list[int]) -> int:
     """Make links and nodes, run the ranks, and report. This is the first process of the private namespaces."""
     nodes.prepare(options)
-    links = Links(options.nodes, options.mbit, options.ms)
+    faults = Faults(options.loss, tuple(options.outages), options.outage_file)
+    links = Links(options.nodes, options.mbit, options.ms, faults, options.open_ports)
+    if options.hosted and options.loss:
+        links.lock_congestion_control()
     begun = time.monotonic()
     ranks = Ranks(options, links)
     status = ranks.wait(signals)

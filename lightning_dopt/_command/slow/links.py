@@ -5,21 +5,31 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from . import kernel, relay
+from .faults import Faults
 from .kernel import SetupError
+from .nat import Nat
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.2
 """Traffic that a link holds before it drops packets."""
+_CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 
 
 def address(node: int) -> str:
     """The IPv4 address of a node."""
     return f"10.77.0.{node + 1}"
+
+
+def own_address(node: int, nat: bool) -> str:
+    """The address of a node's interface. Behind NAT, node 0 sees :func:`address` instead."""
+    if nat and node > 0:
+        return f"192.168.{node}.2"
+    return address(node)
 
 
 def interface_bytes(interface: str = INTERFACE) -> tuple[int, int]:
@@ -39,19 +49,22 @@ def interface_bytes(interface: str = INTERFACE) -> tuple[int, int]:
 class Links:
     """Nodes with one interface each, joined by a switch in this process's network namespace.
 
-    The kernel's token bucket limits each link in both directions. The switch is a bridge or, with a delay, a relay process:
-    many kernels of containers and virtual machines lack ``netem``.
+    The kernel's token bucket limits each link in both directions. The switch is a bridge or, with a delay, faults or NAT, a
+    relay process: many kernels of containers and virtual machines lack ``netem``.
 
     Args:
         nodes: Number of nodes.
         mbit: Mbit/s of each link; 0 for no limit.
         ms: Milliseconds from one node to another.
+        faults: Losses and outages.
+        open_ports: If there are any, all nodes but node 0 are behind NAT, and reach only these ports of it.
 
     Raises:
         SetupError: iproute2 or a part of the kernel is missing.
     """
 
-    def __init__(self, nodes: int, mbit: float, ms: float) -> None:
+    def __init__(self, nodes: int, mbit: float, ms: float, faults: Faults, open_ports: Collection[int]) -> None:
+        self._nat = bool(open_ports)
         self._tools = {name: _find(name) for name in ("ip", "tc")}
         self._rate = mbit * 1e6 / 8
         self._switch = os.open("/proc/self/ns/net", os.O_RDONLY)
@@ -62,17 +75,29 @@ class Links:
         kernel.enter_network(self._switch)
         self.relay: int | None = None
         """Process id of the relay."""
-        if ms:
-            self._connect_by_relay(ms / 1000)
+        if ms or self._nat or faults != Faults():
+            self._connect_by_relay(ms / 1000, faults, open_ports)
         else:
             self._connect_by_bridge()
         for node in range(nodes):
             with self._inside(node):
                 self._limit(INTERFACE)
                 self._run("ip link set dev lo up")
-                self._run(f"ip addr add {address(node)}/24 dev {INTERFACE}")
+                self._run(f"ip addr add {own_address(node, self._nat)}/24 dev {INTERFACE}")
                 self._up(INTERFACE)
+                if self._nat:
+                    for network in ("10.77.0.0/16", "192.168.0.0/16"):
+                        self._run(f"ip route add {network} dev {INTERFACE}")
                 _choose_congestion_control()
+
+    def lock_congestion_control(self) -> None:
+        """Let no program ask for another congestion control than its node's. The transport of ``dopt host`` would take BBR."""
+        for node in range(len(self._spaces)):
+            with self._inside(node):
+                name = _CONGESTION_CONTROL.read_text().strip()
+                for other in range(len(self._spaces)):
+                    if other != node:
+                        self._run(f"ip route add {address(other)} dev {INTERFACE} congctl lock {name}")
 
     def enter(self, node: int) -> None:
         """Move this process to a node."""
@@ -123,13 +148,19 @@ class Links:
             self._limit(port)
             self._up(port)
 
-    def _connect_by_relay(self, delay: float) -> None:
+    def _connect_by_relay(self, delay: float, faults: Faults, open_ports: Collection[int]) -> None:
+        # Packets are lost one by one, and NAT needs finished checksums.
+        trains = not faults.loss and not self._nat
         devices = {}
         for node in range(len(self._spaces)):
             with self._inside(node):
-                devices[address(node)] = relay.open_device(INTERFACE)
+                devices[own_address(node, self._nat)] = relay.open_device(INTERFACE, trains)
                 self._run(f"ip link set dev {INTERFACE} txqueuelen 10000")
-        self.relay = relay.start(devices, self._rate, delay, QUEUE_SECONDS)
+        nat = None
+        if self._nat:
+            outer = {own_address(node, nat=True): address(node) for node in range(1, len(self._spaces))}
+            nat = Nat(address(0), outer, open_ports)
+        self.relay = relay.start(devices, self._rate, delay, QUEUE_SECONDS, faults, nat)
 
 
 def _find(tool: str) -> str:
@@ -143,5 +174,5 @@ def _choose_congestion_control() -> None:
     """Take one that reacts to losses, so that times do not depend on the machine's default; BBR pauses to probe."""
     for name in ("cubic", "reno"):
         with suppress(OSError):
-            Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text(name)
+            _CONGESTION_CONTROL.write_text(name)
             return

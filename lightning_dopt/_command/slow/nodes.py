@@ -9,10 +9,11 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 
+from .. import emulated
 from . import kernel
 from .kernel import SetupError
-from .links import INTERFACE, address
-from .options import Options
+from .links import INTERFACE, address, own_address
+from .options import PORT, Options
 
 _NO_ROUTE = re.compile(
     rb"HF_HUB_OFFLINE|offline ?mode|LocalEntryNotFound|couldn't connect to|in the local cache|name resolution"
@@ -22,38 +23,58 @@ _NO_ROUTE = re.compile(
 
 
 def prepare(options: Options) -> None:
-    """Create the disks, and let all nodes look up ``node0``, ``node1``, ... in a private ``/etc/hosts``."""
+    """Create the disks."""
     if options.disks is not None:
         try:
             for node in range(options.nodes):
                 (options.disks / f"node{node}").mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise SetupError(f"--disks {options.disks}: {error.strerror}") from error
-    # torch's store looks up the name of each client by its IPv6 form.
-    lines = [f"{form}{address(node)} node{node}\n" for form in ("", "::ffff:") for node in range(options.nodes)]
-    with tempfile.NamedTemporaryFile("w") as hosts, suppress(FileNotFoundError):  # ranks connect by address
-        hosts.writelines(["127.0.0.1 localhost\n", *lines])
-        hosts.flush()
-        kernel.bind(hosts.name, "/etc/hosts")
 
 
 def settle(options: Options, node: int) -> None:
-    """Give this process the host name and the disk of a node."""
+    """Give this process the host name, the ``/etc/hosts`` and the disk of a node."""
     kernel.unshare(kernel.NEW_HOST_NAME | kernel.NEW_MOUNTS)
     socket.sethostname(f"node{node}")
+    with tempfile.NamedTemporaryFile("w") as hosts, suppress(FileNotFoundError):  # ranks connect by address
+        hosts.write(_hosts(options, node))
+        hosts.flush()
+        kernel.bind(hosts.name, "/etc/hosts")
     if options.disks is not None:
         kernel.bind(options.disks / f"node{node}", options.disks)
         os.chdir(options.disks)
 
 
+def _hosts(options: Options, node: int) -> str:
+    """Return the hosts file of Debian and Ubuntu, in which a machine's own name is 127.0.1.1, with the other nodes."""
+    lines = ["127.0.0.1 localhost", f"127.0.1.1 node{node}"]
+    for form in ("", "::ffff:"):  # torch's store looks up the name of each client by its IPv6 form
+        for other in range(options.nodes):
+            name = f"node{other}.lan" if other == node else f"node{other}"
+            lines.append(f"{form}{own_address(other, options.nat)} {name}")
+    return "\n".join(lines) + "\n"
+
+
 def environment(options: Options, rank: int) -> dict[str, str]:
-    """Return the environment of a rank: that of torchrun."""
-    node, local_rank = divmod(rank, options.per_node)
+    """Return the environment of a rank: that of torchrun, unless each node is a machine of a hosted run."""
     defaults = {
         "OMP_NUM_THREADS": max(1, len(os.sched_getaffinity(0)) // options.world_size),
         "PYTHONUNBUFFERED": 1,
     }
-    fixed = {
+    # The interfaces of this machine do not exist on a node.
+    inherited = {name: value for name, value in os.environ.items() if not name.endswith("_SOCKET_IFNAME")}
+    fixed: dict[str, object] = {
+        "HF_HUB_OFFLINE": 1,  # a cached model loads at once, without minutes of retries
+        "PWD": options.disks or os.getcwd(),
+    }
+    if not options.hosted:
+        fixed |= _of_torchrun(options, rank)
+    return {name: str(value) for name, value in {**defaults, **inherited, **fixed}.items()}
+
+
+def _of_torchrun(options: Options, rank: int) -> dict[str, object]:
+    node, local_rank = divmod(rank, options.per_node)
+    variables: dict[str, object] = {
         "RANK": rank,
         "WORLD_SIZE": options.world_size,
         "LOCAL_RANK": local_rank,
@@ -61,18 +82,14 @@ def environment(options: Options, rank: int) -> dict[str, str]:
         "NODE_RANK": node,
         "GROUP_RANK": node,
         "MASTER_ADDR": address(0),
-        "MASTER_PORT": 29500,
-        "GLOO_SOCKET_IFNAME": INTERFACE,
+        "MASTER_PORT": PORT,
+        **emulated.name_interface(INTERFACE),
         "NCCL_SOCKET_IFNAME": INTERFACE,
         "TP_SOCKET_IFNAME": INTERFACE,
-        "HF_HUB_OFFLINE": 1,  # a cached model loads at once, without minutes of retries
-        "PWD": options.disks or os.getcwd(),
     }
-    if (
-        not options.keep_going
-    ):  # as under torchrun; Lightning then refuses a wrong num_nodes instead of waiting for ever
-        fixed["TORCHELASTIC_RUN_ID"] = "dopt_slow"
-    return {name: str(value) for name, value in {**defaults, **os.environ, **fixed}.items()}
+    if not options.keep_going:  # Lightning then refuses a wrong num_nodes instead of waiting for ever
+        variables["TORCHELASTIC_RUN_ID"] = "dopt_slow"
+    return variables
 
 
 def hints(options: Options, output: bytes) -> Iterator[str]:

@@ -17,7 +17,13 @@ Run a command on several nodes of this machine, behind emulated links, and print
 The command runs once for each rank, with the environment of torchrun. Nodes reach each other and nothing else, so download
 models and data first. SIGTERM and Ctrl-C are passed on to all ranks. Needs Linux, iproute2, and root or user namespaces.
 
+With --hosted, node 0 runs `dopt host -- COMMAND` instead, and each other node `dopt join INVITATION -- COMMAND`.
+
 Exit status: that of the first rank that fails; 124 after --timeout; 125 if the nodes cannot be made; 2 for bad options."""
+
+
+PORT = 29500
+"""The port of node 0 at which the others meet it."""
 
 
 class UsageError(Exception):
@@ -33,8 +39,14 @@ class Options:
     """Absolute path of the command's first word."""
     nodes: int
     per_node: int
+    hosted: bool
     mbit: float
     ms: float
+    loss: float
+    nat: bool
+    open_ports: list[int]
+    outages: list[tuple[float, float]]
+    outage_file: Path | None
     disks: Path | None
     report: Path | None
     show: str
@@ -70,6 +82,15 @@ def _number(kind: Callable[[str], float], low: float, high: float, or_zero: bool
     return convert
 
 
+def _outage(text: str) -> tuple[float, float]:
+    start, _, length = text.partition(":")
+    seconds = _number(float, 0, 10**7)
+    try:
+        return seconds(start), seconds(length)
+    except argparse.ArgumentTypeError:
+        raise argparse.ArgumentTypeError(f"must be START:SECONDS, such as 30:10, got {text!r}") from None
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="dopt slow",
@@ -80,9 +101,23 @@ def _parser() -> argparse.ArgumentParser:
     add, count, seconds = parser.add_argument, _number(int, 1, 64), _number(float, 0, 10**7)
     add("-n", "--nodes", type=count, default=2, metavar="N", help="number of nodes (default 2)")
     add("--per-node", "--per_node", type=count, default=1, metavar="K", help="ranks of each node (default 1)")
+    add("--hosted", action="store_true", help="run the command under `dopt host` on node 0, `dopt join` on the others")
+    # This abbreviation of --help would be ambiguous beside --hosted.
+    add("--h", action="help", help=argparse.SUPPRESS)
     speed = "Mbit/s of each node's link, in each direction (default 0: no limit)"
     add("--mbit", type=_number(float, 0.1, 100_000, or_zero=True), default=0.0, help=speed)
     add("--ms", type=_number(float, 0, 5000), default=0.0, help="milliseconds from node to node, one way (default 0)")
+    loss = "percent of the packets that are lost, each way (default 0)"
+    add("--loss", type=_number(float, 0, 100), default=0.0, metavar="PERCENT", help=loss)
+    # This abbreviation of --nodes would be ambiguous beside --nat.
+    add("--n", dest="nodes", type=count, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+    add("--nat", action="store_true", help="put all nodes but node 0 behind NAT; they reach only its open TCP ports")
+    port = _number(int, 1, 65_535)
+    opened = "with --nat, a port that node 0 accepts; may be repeated (default 29500)"
+    add("--open", dest="open_ports", type=port, action="append", default=[], metavar="PORT", help=opened)
+    outage = "cut the last node off, START seconds after the start; may be repeated"
+    add("--outage", dest="outages", type=_outage, action="append", default=[], metavar="START:SECONDS", help=outage)
+    add("--outage-file", "--outage_file", type=Path, metavar="FILE", help="cut the last node off while FILE exists")
     disks = "give each node a disk of its own: node K works in DIR, and sees DIR/nodeK there"
     add("--disks", type=Path, metavar="DIR", help=disks)
     add("--report", type=Path, metavar="FILE", help="write bytes, seconds and exit statuses as JSON")
@@ -113,6 +148,12 @@ def parse(words: Sequence[str]) -> Options:
         raise UsageError(f"{command[0]}: command not found")
     if given.report is not None and (given.report.is_dir() or not given.report.parent.is_dir()):
         raise UsageError(f"--report {given.report}: must be a file in a folder that exists")
+    if given.hosted and given.per_node > 1:
+        raise UsageError("--per-node: with --hosted each node runs the command once; give its Trainer the devices")
+    if given.open_ports and not given.nat:
+        raise UsageError("--open needs --nat: without it all ports are open")
+    if given.nat and not given.open_ports:
+        given.open_ports = [PORT]
     if given.disks is not None:
         given.disks = given.disks.resolve()
         if Path(program).absolute().is_relative_to(given.disks):

@@ -8,7 +8,7 @@ import signal
 import time
 from contextlib import suppress
 
-from . import nodes
+from . import hosted, nodes
 from .kernel import SetupError
 from .links import Links
 from .options import Options
@@ -31,6 +31,10 @@ class Ranks:
         self._status = 0
         self._stop_at = math.inf if options.timeout is None else time.monotonic() + options.timeout
         self._kill_at = math.inf
+        self._commands = [[options.program, *options.command[1:]]] * options.world_size
+        self._variables: dict[str, str] = {}
+        if options.hosted:
+            self._commands, self._variables = hosted.launchers(options)
         self._processes = [self._start(rank) for rank in range(options.world_size)]
 
     def wait(self, signals: list[int]) -> int:
@@ -61,10 +65,10 @@ class Ranks:
                     signal.signal(number, signal.SIG_DFL)
                 for standard, stream in enumerate(streams):
                     os.dup2(stream, standard)
-                environment = nodes.environment(options, rank)
+                environment = nodes.environment(options, rank) | self._variables
                 self._links.enter(rank // options.per_node)
                 nodes.settle(options, rank // options.per_node)
-                os.execve(options.program, [options.program, *options.command[1:]], environment)
+                os.execve(self._commands[rank][0], self._commands[rank], environment)
             except OSError as error:
                 say(f"cannot run {options.command[0]}: {error.strerror}")
             finally:

@@ -1,4 +1,4 @@
-"""A switch in user space that delays packets between the tun devices of the nodes."""
+"""A switch in user space that delays, drops and translates packets between the tun devices of the nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from .faults import Faults
 from .kernel import SetupError
+from .nat import Nat
 
 _SET_INTERFACE, _SET_OFFLOAD = 0x400454CA, 0x400454D0
 _TUN_WITH_VIRTIO_HEADER = 0x0001 | 0x1000 | 0x4000
@@ -22,20 +24,21 @@ _VIRTIO, _IP_AND_TCP, _ETHERNET = 10, 40, 14
 """Lengths of headers."""
 
 
-def open_device(name: str) -> int:
-    """Create a tun device in this network namespace. A whole train of packets crosses it in one read or write."""
+def open_device(name: str, trains: bool) -> int:
+    """Create a tun device in this network namespace. With ``trains``, many packets cross it in one read or write."""
     try:
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(device, _SET_INTERFACE, struct.pack("16sH22x", name.encode(), _TUN_WITH_VIRTIO_HEADER))
-        fcntl.ioctl(device, _SET_OFFLOAD, _CHECKSUMS_AND_SEGMENTS)
+        fcntl.ioctl(device, _SET_OFFLOAD, _CHECKSUMS_AND_SEGMENTS if trains else 0)
     except OSError as error:
         raise SetupError(
-            f"--ms needs /dev/net/tun ({error.strerror}): allow access to it, or leave --ms out"
+            f"--ms needs /dev/net/tun ({error.strerror}), as do --loss, --nat and outages: "
+            "allow access to it, or leave them out"
         ) from error
     return device
 
 
-def start(devices: Mapping[str, int], rate: float, delay: float, queue: float) -> int:
+def start(devices: Mapping[str, int], rate: float, delay: float, queue: float, faults: Faults, nat: Nat | None) -> int:
     """Start the relay, and return its process id.
 
     Args:
@@ -43,11 +46,14 @@ def start(devices: Mapping[str, int], rate: float, delay: float, queue: float) -
         rate: Bytes per second that a node may receive; 0 for no limit. The kernel limits what it sends.
         delay: Seconds for which each packet is held.
         queue: Seconds that a packet may wait for its receiver's link before it is dropped.
+        faults: Losses, and the outages of the last device.
+        nat: Translates or drops each packet, if given.
     """
     process = os.fork()
     if process == 0:
         try:
-            _carry({socket.inet_aton(to): _Downlink(device, rate, queue) for to, device in devices.items()}, delay)
+            links = {socket.inet_aton(to): _Downlink(device, rate, queue) for to, device in devices.items()}
+            _carry(links, delay, faults, nat)
         finally:
             os._exit(1)
     return process
@@ -82,7 +88,20 @@ def _wire_bytes(packet: bytes) -> int:
     return payload + (_IP_AND_TCP + _ETHERNET) * max(1, -(-payload // segment))
 
 
-def _carry(links: Mapping[bytes, _Downlink], delay: float) -> None:
+def _translate(packet: bytes, nat: Nat | None) -> bytes | None:
+    """Return a packet as its receiver gets it, or ``None`` if it has no way there."""
+    if packet[_VIRTIO] >> 4 != 4:  # only IPv4 is carried
+        return None
+    if nat is None:
+        return packet
+    translated = nat.translate(packet[_VIRTIO:])
+    if translated is None:
+        return None
+    return packet[:_VIRTIO] + translated
+
+
+def _carry(links: Mapping[bytes, _Downlink], delay: float, faults: Faults, nat: Nat | None) -> None:
+    begun = time.monotonic()
     devices = [link.device for link in links.values()]
     while True:
         due = min((link.packets[0][0] for link in links.values() if link.packets), default=None)
@@ -90,10 +109,15 @@ def _carry(links: Mapping[bytes, _Downlink], delay: float) -> None:
         for device in select.select(devices, [], [], wait)[0]:
             with suppress(BlockingIOError):
                 for _ in range(64):  # then it is the turn of other nodes
-                    packet = os.read(device, 70_000)
+                    packet = _translate(os.read(device, 70_000), nat)
+                    if packet is None or faults.loses():
+                        continue
                     link = links.get(packet[_VIRTIO + 16 : _VIRTIO + 20])
-                    if link is not None and packet[_VIRTIO] >> 4 == 4:  # IPv4
-                        link.add(packet, time.monotonic() + delay)
+                    if link is None:
+                        continue
+                    if devices[-1] in (device, link.device) and faults.is_cut(time.monotonic() - begun):
+                        continue
+                    link.add(packet, time.monotonic() + delay)
         now = time.monotonic()
         for link in links.values():
             link.deliver(now)

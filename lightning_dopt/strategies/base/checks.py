@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import warnings
 from typing import Any
@@ -25,6 +26,20 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.schedules import QSR
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
+from lightning_dopt.strategies.processes.rendezvous import HOST_AND_JOIN, LAUNCHER_FOLDER
+
+
+def refuse_hosted_run(owner: str) -> None:
+    """Refuse a strategy that cannot join a run, in a command of ``dopt host`` or ``dopt join``.
+
+    Raises:
+        ValueError: one of them has started this process.
+    """
+    if os.environ.get(LAUNCHER_FOLDER):
+        raise ValueError(
+            f"{owner}: cannot join the run of `dopt host` or `dopt join`, so this machine would train alone; "
+            'take strategy="slow_link", or SiteStrategy(plan=...)'
+        )
 
 
 def refuse_unequal_ranks(options: str, module: Any, facts: dict[str, Any] | None = None) -> None:
@@ -92,7 +107,8 @@ def refuse_unequal_loaders(batches: float, size: int) -> None:
     all_batches = plain.all_gather(batches)
     if len(set(all_batches)) > 1:
         raise ValueError(
-            f"ranks have unequal numbers of training batches, {all_batches}: ranks with more would wait for ever"
+            f"ranks have unequal numbers of training batches, {all_batches}: ranks with more would wait for ever. "
+            f"Set limit_train_batches={min(all_batches)} on all ranks, or train on all the data with {HOST_AND_JOIN}"
         )
 
 
@@ -201,15 +217,26 @@ def refuse_schedulers(plan: Plan, schedulers: list[Any]) -> None:
                 f"Sync(when={reading[0]!r}): {type(config.scheduler).__name__} follows a metric, so that ranks may disagree on the "
                 "learning rate and wait for each other for ever; use a schedule of the step"
             )
-        for when in reading:
-            group = config.scheduler.optimizer.param_groups[0]
-            peak = max(float(group.get("initial_lr", 0.0)), float(group.get("max_lr", 0.0)))
-            lr = float(group["lr"])
-            if isinstance(when, QSR) and not when.warmup and lr < peak:
-                raise ValueError(
-                    f"Sync(when={when!r}): the learning rate begins at {lr:g}, below {peak:g}, which makes the first round the "
-                    "longest; set warmup to the number of steps in which it rises"
-                )
+        if reading:
+            refuse_rising_rate(plan, config.scheduler.optimizer)
+
+
+def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
+    """Refuse a learning rate that rises at first, if the plan has ``QSR`` without ``warmup``.
+
+    Raises:
+        ValueError: the first round would be the longest.
+    """
+    group = optimizer.param_groups[0]
+    for when in (sync.when for sync in plan):
+        if not isinstance(when, QSR) or when.warmup:
+            continue
+        lr, peak = float(group["lr"]), max(float(group.get("initial_lr", 0.0)), float(group.get("max_lr", 0.0)))
+        if lr < peak:
+            raise ValueError(
+                f"Sync(when={when!r}): the learning rate begins at {lr:g}, below {peak:g}, which makes the first round the "
+                "longest; set warmup to the number of steps in which it rises"
+            )
 
 
 def warn_of_averages(plan: Plan, size: int, callbacks: list[Any]) -> None:

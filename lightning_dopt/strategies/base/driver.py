@@ -1,4 +1,4 @@
-"""PlanDriver: runs the engine of a plan between Lightning's hooks."""
+"""Run the engine of a plan between the steps of a training loop, and between Lightning's hooks."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
@@ -14,26 +15,28 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.layouts import pinned_parameters
-from lightning_dopt.lightning import Trainer, rank_zero_info
+from lightning_dopt.lightning import LightningModule, rank_zero_info
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import checks
+from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, OptimizerIndex
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
+from lightning_dopt.strategies.processes import rendezvous
+from lightning_dopt.strategies.processes.speeds import Speeds
 
 
-class PlanDriver:
-    """Runs a plan between the replicas of one fit, whatever part of its replica a rank holds.
+class LoopDriver:
+    """Runs a plan between the replicas of one training run, whatever part of its replica a rank holds.
 
-    A strategy creates it in ``setup``, once the optimizers exist, and calls :meth:`check`. In each step it calls
-    :meth:`before_step`, passes :meth:`wrap` of the closure to the optimizer, and calls ``writes.stepped`` and
-    :meth:`after_step`. The base class of all strategies calls :meth:`warn`, and lets ranks agree on written weights.
+    A loop creates it once the optimizers exist. In each step it calls :meth:`before_step`, passes :meth:`wrap` of the closure to
+    the optimizer, and calls ``writes.stepped`` and :meth:`after_step`.
 
     Args:
-        trainer: The Trainer of the fit. Other loops give its ``lightning_module``, ``optimizers`` and ``precision_plugin``.
+        loop: The training loop.
         make: Creates the engine for this rank's part of the replica; see :func:`make_engine`.
         clock: Index of the optimizer that defines the step count.
         step_seconds: See :class:`Meter`.
@@ -45,32 +48,41 @@ class PlanDriver:
         ValueError: optimizers that no plan can work with.
     """
 
+    automatic = True
+    """Whether each step is one forward and backward pass of the whole module, unlike Lightning's manual optimization."""
+
     def __init__(
         self,
-        trainer: Any,
+        loop: Loop,
         make: Callable[[OptimizerIndex], Engine],
         clock: int = 0,
         step_seconds: float | None = None,
         watches: bool = True,
         on_write: OnWrite = "agree",
     ) -> None:
-        self.trainer, self.module = trainer, trainer.lightning_module
-        self.automatic = not isinstance(trainer, Trainer) or self.module.automatic_optimization
+        self.loop, self.module = loop, loop.module
         self._make, self._clock, self._watches = make, clock, watches
         self._on_write = on_write
-        self.scaler = getattr(trainer.precision_plugin, "scaler", None)
+        self.scaler = loop.scaler
         self._stepping: int | None = None  # the optimizer that the gradients in progress are for
         self._silent = False
         self._connect()
-        self.meter = Meter(trainer, self.engine.world, step_seconds)
+        self.meter = Meter(None, self.engine.world, step_seconds)
+        self.speeds = Speeds(self.engine.world.ledger) if self._waits_for_slowest_machine() else None
+
+    def _waits_for_slowest_machine(self) -> bool:
+        """Whether each rank is a replica, and all take the same steps on several machines."""
+        strategy = self.loop.trainer.strategy if isinstance(self.loop, TrainerLoop) else None
+        size = self.engine.world.size
+        if any(getattr(strategy, option, None) for option in ("steps_alone", "pace", "leave_out", "patience")):
+            return False
+        return dist.is_initialized() and size == dist.get_world_size() and rendezvous.apart(size)
 
     def _connect(self) -> None:
-        inner = [_private.unwrap_optimizer(o) for o in self.trainer.optimizers]
+        inner = self.loop.optimizers
         self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
         self.engine: Engine = self._make(self.index)
         self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
-        if isinstance(self.trainer, Trainer):
-            self._watch_masks()
         self.padding = PaddingRows(self.module, self.engine)
         self._has_communicated = False
         self.copies = CopiesOfWeights(inner)
@@ -85,17 +97,6 @@ class PlanDriver:
 
     # ------------------------------------------------------------------ checks
 
-    def check(self) -> None:
-        """Refuse optimizers, schedulers and options that do not suit the plan. Call it before optimizers are restored.
-
-        Raises:
-            ValueError: one of them does not suit the plan; says what to change.
-        """
-        plan = self.engine.plan  # a resumed run keeps the plan that it began with
-        checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
-        check_two_passes(self.engine, self.module, self.trainer)
-        checks.check_training(plan, self.index.optimizers, self.trainer)
-
     def refuse_new_parameters(self, owner: str) -> None:
         """Refuse parameters that have become trainable since the engine was made, for strategies that cannot follow that.
 
@@ -109,20 +110,6 @@ class PlanDriver:
                 f"{owner}: other parameters are trainable than at the start, and the plan would not synchronize them; train "
                 "each phase in a fit of its own"
             )
-
-    def warn(self) -> None:
-        """Warn at the start of training if the run is known to be too short for the plan."""
-        steps = self.trainer.estimated_stepping_batches
-        known = steps > 0 and self.automatic
-        self._silent = checks.warn_of_silence(self.engine, steps if known else math.inf, self.engine.world.size)
-        warn_of_few_rounds(self.engine.plan, self.trainer)
-
-    def _watch_masks(self) -> None:
-        """Look for masks after backward often if the user has code there, otherwise never."""
-        hooks = checks.overridden(
-            self.trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
-        )
-        self.engine.masks.after_backward_every = EVERY if hooks or not self.automatic else None
 
     def never_warn(self) -> None:
         """Give no warning at the end of a run without any exchange."""
@@ -207,6 +194,8 @@ class PlanDriver:
         """Run the syncs that are due after a step of the clock optimizer."""
         engine = self.engine
         self.meter.computed()
+        if self.speeds is not None:
+            self.speeds.stepped()
         if engine.can_skip_step_hooks:
             engine.count()
             return
@@ -235,11 +224,15 @@ class PlanDriver:
 
     def finish(self) -> None:
         """Complete the plan at the end of training. Collective."""
+        self.warn_of_silence()
+        with self.padding.kept():
+            self.engine.run(self.engine.finish())
+
+    def warn_of_silence(self) -> None:
+        """Warn once if the run ends without any exchange."""
         engine = self.engine
         if engine.step and not self._silent:
-            checks.warn_of_silence(engine, engine.step, engine.world.size)
-        with self.padding.kept():
-            engine.run(engine.finish())
+            self._silent = checks.warn_of_silence(engine, engine.step, engine.world.size)
 
     def close(self) -> None:
         """Release the engine, also after an error. Not collective."""
@@ -249,6 +242,62 @@ class PlanDriver:
         """Remove the hooks of the present engine."""
         self.padding.close()
         self.engine.close()
+
+
+class PlanDriver(LoopDriver):
+    """The :class:`LoopDriver` of a fit, with the checks of the Trainer's options.
+
+    A strategy creates it in ``setup``, and calls :meth:`check`. The base class of all strategies calls :meth:`warn`, and lets ranks
+    agree on written weights.
+
+    Args:
+        trainer: The Trainer of the fit. The other arguments are those of :class:`LoopDriver`.
+    """
+
+    module: LightningModule
+
+    def __init__(
+        self,
+        trainer: Any,
+        make: Callable[[OptimizerIndex], Engine],
+        clock: int = 0,
+        step_seconds: float | None = None,
+        watches: bool = True,
+        on_write: OnWrite = "agree",
+    ) -> None:
+        self.trainer = trainer
+        self.automatic = trainer.lightning_module.automatic_optimization
+        super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write)
+        self.meter.trainer = trainer
+
+    def _connect(self) -> None:
+        super()._connect()
+        self._watch_masks()
+
+    def check(self) -> None:
+        """Refuse optimizers, schedulers and options that do not suit the plan. Call it before optimizers are restored.
+
+        Raises:
+            ValueError: one of them does not suit the plan; says what to change.
+        """
+        plan = self.engine.plan  # a resumed run keeps the plan that it began with
+        checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
+        check_two_passes(self.engine, self.module, self.trainer)
+        checks.check_training(plan, self.index.optimizers, self.trainer)
+
+    def warn(self) -> None:
+        """Warn at the start of training if the run is known to be too short for the plan."""
+        steps = self.trainer.estimated_stepping_batches
+        known = steps > 0 and self.automatic
+        self._silent = checks.warn_of_silence(self.engine, steps if known else math.inf, self.engine.world.size)
+        warn_of_few_rounds(self.engine.plan, self.trainer)
+
+    def _watch_masks(self) -> None:
+        """Look for masks after backward often if the user has code there, otherwise never."""
+        hooks = checks.overridden(
+            self.trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
+        )
+        self.engine.masks.after_backward_every = EVERY if hooks or not self.automatic else None
 
 
 def make_engine(

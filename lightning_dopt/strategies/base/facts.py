@@ -11,13 +11,17 @@ from lightning_dopt.lightning import Trainer
 
 
 def shared_facts(trainer: Trainer) -> dict[str, Any]:
-    """Return the results of ``shared_facts()`` of the module and the data module, as they are after a trip through JSON.
+    """Return the :func:`facts_of` the module and the data module."""
+    return facts_of(trainer.lightning_module, getattr(trainer, "datamodule", None))
+
+
+def facts_of(*owners: Any) -> dict[str, Any]:
+    """Return the results of ``shared_facts()`` of the owners that have it, as they are after a trip through JSON.
 
     Raises:
-        ValueError: a result is no mapping of names to JSON values, or the two contradict each other.
+        ValueError: a result is no mapping of names to JSON values, or two contradict each other.
     """
     facts: dict[str, Any] = {}
-    owners: list[Any] = [trainer.lightning_module, getattr(trainer, "datamodule", None)]
     for owner in owners:
         if not hasattr(owner, "shared_facts"):
             continue

@@ -24,7 +24,16 @@ class KnownOptions:
     def __new__(cls: type[T], *args: Any, **options: Any) -> T:
         """Check the options' names; their values are checked by ``__init__``."""
         refuse_unknown(cls, options)
-        return super().__new__(cls)
+        replacement: T | None = cls._replacement(*args, **options)
+        return super().__new__(cls) if replacement is None else replacement
+
+    @classmethod
+    def _replacement(cls, *args: Any, **options: Any) -> Any:
+        """Return a strategy of another class that this call creates instead, or ``None``.
+
+        A subclass cannot do this in ``__new__``: jsonargparse would read the options from there, and no longer from ``__init__``.
+        """
+        return None
 
 
 def refuse_unknown(cls: type, options: Mapping[str, Any]) -> None:

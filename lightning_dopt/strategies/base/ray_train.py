@@ -25,7 +25,8 @@ def adapt(strategy: Any) -> None:
 
 def move_own_file(strategy: Any, path: str) -> None:
     """Move this rank's file from rank 0's path to its own: Ray merges one folder from each worker. Collective."""
-    first, rank, size = strategy.broadcast(path), strategy.global_rank, strategy.world_size
+    first = strategy.store.paths.here(strategy.broadcast(path))
+    rank, size = strategy.global_rank, strategy.world_size
     for tag in replica_files.saves(first) if os.path.dirname(first) != os.path.dirname(path) else ():
         os.makedirs(replica_files.folder(path, tag), exist_ok=True)
         shutil.move(replica_files.file(first, tag, rank, size), replica_files.file(path, tag, rank, size))

@@ -23,13 +23,13 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.lightning import TrainerFn, TrainerStatus
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
+from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.optimizers import State
 from lightning_dopt.strategies.base.options import KnownOptions, check_backend
 from lightning_dopt.strategies.base.written import WrittenWeights
-from lightning_dopt.strategies.processes import failure
+from lightning_dopt.strategies.processes import failure, rendezvous
 from lightning_dopt.strategies.processes.devices import OnDevice
 from lightning_dopt.strategies.processes.hangs import Hangs
 from lightning_dopt.strategies.processes.stop_signal import StopSignal
@@ -62,6 +62,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
     """Whether ranks take their optimizer steps independently, so that they share no step number."""
     divides_loss = False
     """Whether a training step is no single loss of the whole network: it runs in stages, or has two levels."""
+    _joins_hosted_runs = False
     driver: PlanDriver | None = None
     """Runs the plan between replicas during a fit; ``None`` without a plan."""
     _watch: Watch | None = None
@@ -115,18 +116,29 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         """Create the process groups, and watch the other ranks if this is a fit.
 
         Raises:
-            SyncError: not all processes came within ``timeout``.
+            SyncError: not all processes came within ``timeout``, or they cannot reach each other's ports.
+            ValueError: this is a fit under ``dopt host`` or ``dopt join``, and the strategy cannot join their run.
         """
+        if self._trainer.state.fn == TrainerFn.FITTING and not self._joins_hosted_runs:
+            refuse_hosted_run(type(self).__name__)
         failure.warn_of_stale_addresses()
-        with failure.rendezvous(self, self.timeout):
+        self.set_world_ranks()
+        needs_gloo = self.root_device.type == "cpu" or getattr(self, "process_group_backend", None) == "gloo"
+        with rendezvous.connecting(rendezvous.Place.of_strategy(self), self.timeout, needs_gloo):
             super().setup_environment()
             self._make_groups()
+        self.note_folders(self._trainer)
         if self._trainer.state.fn != TrainerFn.FITTING:
             return
         self._own_states = {}
         outside.begin()
         self._watch = Watch(
-            default_store(), self.global_rank, self.world_size, tolerant=self.tolerant, waiting_step=self._waiting_step
+            default_store(),
+            self.global_rank,
+            self.world_size,
+            tolerant=self.tolerant,
+            waiting_step=self._waiting_step,
+            waits=self._waiting,
         )
         self._watch.start()
         if self.root_device.type != "cpu" and groups.device_backend() is not None:
@@ -148,6 +160,12 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         self._start_training()
         self._warn_at_start()
         self._checkpoints.resume.on_train_start(self._trainer)
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Stop if another machine is lost."""
+        if self._watch is not None:
+            self._watch.raise_if_cut_off(self._step)
+        super().on_train_batch_start(batch, batch_idx)
 
     def _start_training(self) -> None:
         """Follow what checkpoints and the user's hooks have done to the module since ``setup``. Collective."""

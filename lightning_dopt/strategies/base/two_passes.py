@@ -6,6 +6,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from torch import nn
+
 from lightning_dopt._utils.patch import ignore, kept_buffers, patched
 from lightning_dopt._utils.random import random_state, set_random_state
 from lightning_dopt.engine import Engine
@@ -51,13 +53,13 @@ def first_pass(engine: Engine, closure: Callable[[], Any]) -> Any:
     return out
 
 
-def second_pass(engine: Engine, closure: Callable[[], Any], module: LightningModule, group: int) -> None:
+def second_pass(engine: Engine, closure: Callable[[], Any], module: nn.Module, group: int) -> None:
     """Replace the gradients by those at the perturbed point, with the buffers and logged values of the first pass."""
     engine.run(engine.perturb(group))
     with kept_buffers(module), muted(module):
         closure()
 
 
-def muted(module: LightningModule) -> AbstractContextManager[None]:
+def muted(module: nn.Module) -> AbstractContextManager[None]:
     """Within the block, the module logs nothing."""
     return patched(module, log=ignore, log_dict=ignore)

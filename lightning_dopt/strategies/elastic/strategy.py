@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ import torch
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration, check_int
 from lightning_dopt.comm import ProcessGroupWorld, SyncError
+from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import (
     Accelerator,
@@ -249,8 +251,16 @@ class ElasticStrategy(ReplicaStrategy):
 
     def _share_start(self, module: LightningModule) -> None:
         """Wait for all workers, and take the weights of one; or wait for the end of a round, to join a run."""
+        self._members = self._elastic.members = self.make_members()
+        stop, whom = threading.Event(), f"all {self.workers} workers, or for a round to join, at {self.lighthouse}"
+        Reminder(lambda: whom, lambda _, s: f"worker {self.worker} has waited {s:.0f} s for {whom}", FIRST).start(stop)
+        try:
+            self._start_or_join(module)
+        finally:
+            stop.set()
+
+    def _start_or_join(self, module: LightningModule) -> None:
         world = self._elastic
-        self._members = world.members = self.make_members()
         deadline = time.monotonic() + self.start_timeout.total_seconds()
         while True:
             ok = world.form_quorum()

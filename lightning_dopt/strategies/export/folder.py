@@ -103,6 +103,8 @@ def _read(
         about[UNFINISHED] = f"step {model['step']} of {model['end']}"
     if model["run_step"] > model["step"]:
         about[_BEHIND] = f", although the run is at step {model['run_step']} ({model['problem']})"
+    if model["away"]:
+        about[_BEHIND] = f", from this machine's own copy ({model['away']})"
     return {"state_dict": model["state_dict"], "global_step": model["step"], **about}
 
 

@@ -2,30 +2,36 @@
 
 from __future__ import annotations
 
-import atexit
 import math
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import fabric, rank_zero_warn
+from lightning_dopt.lightning import fabric
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import NAMES
 from lightning_dopt.strategies.base import checks, start
+from lightning_dopt.strategies.loops import calls
 from lightning_dopt.strategies.loops.run import Run
+from lightning_dopt.strategies.loops.weights import parameters_of
+from lightning_dopt.strategies.processes import rendezvous
 
 
 class FabricStrategy(fabric.strategies.DDPStrategy):
     """Trains one replica per process under ``Fabric``. ``Fabric(strategy="slow_link")`` makes one.
 
     Args:
-        plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method.
-        **options: ``evaluate`` and ``offload`` of :class:`Run`, and those of Fabric's ``DDPStrategy``, such as ``timeout``.
+        plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` at that bucket.
+        **options: ``evaluate``, ``offload``, ``url`` and ``site_options`` of :class:`Run`, and those of Fabric's
+            ``DDPStrategy``, such as ``timeout``.
     """
 
     run: Run
@@ -33,57 +39,76 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
 
     def __init__(self, plan: Plan | str = "slow_link", **options: Any) -> None:
         self.plan = plan
-        self._options = {name: options.pop(name) for name in ("evaluate", "offload") if name in options}
+        of_run = ("evaluate", "offload", "url", "site_options")
+        self._options = {name: options.pop(name) for name in of_run if name in options}
         super().__init__(**options)
         if self._ddp_kwargs:
             raise TypeError(
                 f"FabricStrategy({min(self._ddp_kwargs)}=...): no such option; the module is not wrapped in DDP"
             )
         self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=lambda *_: nullcontext())
-        self._modules: list[nn.Module] = []
+        self._known: list[weakref.ref[nn.Module]] = []
+
+    @property
+    def _modules(self) -> list[nn.Module]:
+        """The modules that were set up, as far as the user still has them."""
+        return [module for reference in self._known if (module := reference()) is not None]
 
     @property
     def _running(self) -> list[Optimizer]:
         """The optimizers of the run, until it ends."""
         return self.run.optimizers if hasattr(self, "run") and not self.run.finished else []
 
+    def setup_environment(self) -> None:
+        """Connect the ranks, and say meanwhile for whom this one waits."""
+        self._set_world_ranks()
+        timeout = self._timeout or timedelta(minutes=30)
+        with rendezvous.connecting(rendezvous.Place.of_strategy(self), timeout, self.root_device.type == "cpu"):
+            super().setup_environment()
+
     def setup_module(self, module: nn.Module) -> Any:
         """Give all ranks the weights of rank 0. The module is not wrapped."""
-        checks.refuse_unequal_ranks("", module, {})
-        start.share_start(module)
-        self._modules = [*(each for each in self._modules if each is not module), module]
+        with calls.before_the_run("fabric.setup()"):
+            checks.refuse_unequal_ranks("", module, {})
+            start.share_start(module)
+        others = [each for each in self._modules if each is not module]
+        self._known = [weakref.ref(each) for each in (*others, module)]
         return module
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         """Attach the plan to this optimizer, and to those before it that have not stepped yet."""
         if self._running and self.run.engine.step:
+            if self.run.at_site and self.run.follows(optimizer):  # a new run would find that this one has ended
+                return optimizer
             self.run.finish()
         optimizers = [*self._running, optimizer]
         if self._running:
             self.run.close()
-        trained = {id(p) for each in optimizers for group in each.param_groups for p in group["params"]}
+        trained = {id(p) for each in optimizers for p in parameters_of(each)}
         modules = [module for module in self._modules if not trained.isdisjoint(map(id, module.parameters()))]
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         scaler = getattr(self.precision, "scaler", None)
         self.run = Run(model, optimizers, self.plan, scaler=scaler, timeout=self._timeout or 1800, **self._options)
         self.run.watch.grace = math.inf  # a script may end on rank 0 first, without a call of finish()
-        self._trained = modules
-        atexit.unregister(self._at_exit)
-        atexit.register(self._at_exit)
         return optimizer
-
-    def _at_exit(self) -> None:
-        if self._running and self.run.engine.step:
-            rank_zero_warn("fabric.strategy.run.finish() was not called: only fabric.save has averaged the replicas")
 
     def backward(self, *args: Any, **kwargs: Any) -> None:
         """Run a backward pass, and refuse modules that it trains without the plan."""
+        # Gradients that an earlier model has kept do not count.
+        before = [(p, p.grad, _version(p.grad)) for p in self._outside_the_run()]
         super().backward(*args, **kwargs)
-        others = [each for each in self._modules if not (self._running and each in self._trained)]
-        if any(p.grad is not None for each in others for p in each.parameters()):
+        if any(p.grad is not gradient or _version(gradient) != version for p, gradient, version in before):
             raise ValueError(
                 "FabricStrategy: a module has no optimizer in the run; pass one to fabric.setup, or freeze it"
             )
+
+    def _outside_the_run(self) -> Iterator[Tensor]:
+        """Yield the trainable parameters that no plan synchronizes."""
+        modules = self._modules
+        if self._running and modules == [self.run.model]:
+            return
+        inside = set(map(id, self.run.loop.module.parameters())) if self._running else set()
+        yield from (p for each in modules for p in each.parameters() if p.requires_grad and id(p) not in inside)
 
     def clip_gradients_norm(self, module: nn.Module, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         """Synchronize gradients, then clip their norm."""
@@ -96,14 +121,24 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         super().clip_gradients_value(module, optimizer, *args, **kwargs)
 
     def _resumes(self, state: Any) -> bool:
-        return isinstance(state, dict) and any(value is each for value in state.values() for each in self._running)
+        if not (self._running and isinstance(state, dict)):
+            return False
+        return any(isinstance(value, Optimizer) and self.run.follows(value) for value in state.values())
+
+    def _contents(self, state: Any, filter: Any) -> Callable[[], dict[str, Any]]:
+        return partial(self._convert_stateful_objects_in_state, state, filter or {})
+
+    def _save_beside(self, path: Any, state: Any, filter: Any = None) -> None:
+        save = partial(self.save_checkpoint, state=state, filter=filter)
+        self.run.save_beside(path, save, self._contents(state, filter))
 
     def save_checkpoint(self, path: Any, state: Any, storage_options: Any = None, filter: Any = None) -> None:
         """Write the mean model; with an optimizer in the state, also a file for each rank."""
         if self._resumes(state):
-            self.run.write(path, partial(self._convert_stateful_objects_in_state, state, filter or {}))
+            self.run.write(path, self._contents(state, filter), "fabric.save()")
+            self._save_beside(path, state, filter)
             return
-        with self.run.mean_model() if self._running else nullcontext():
+        with self.run.model_to_save("fabric.save()") if self._running else nullcontext():
             super().save_checkpoint(path, state, storage_options, filter)
 
     def load_checkpoint(self, path: Any, state: Any = None, strict: bool = True, **options: Any) -> Any:  # type: ignore[override]
@@ -116,8 +151,17 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
             with patched(self.checkpoint_io, load_checkpoint=lambda *_, **__: saved):
                 rest.update(load())
 
-        self.run.read(path, restore, self._resumes(state), **options)
+        self.run.agree("fabric.load()")
+        resumes = self._resumes(state)
+        self.run.read(path, restore, resumes, **options)
+        if resumes:
+            self.run.try_write(path)
+            self._save_beside(path, state)
         return rest
+
+
+def _version(gradient: Tensor | None) -> int:
+    return -1 if gradient is None else gradient._version
 
 
 for _name in NAMES:

@@ -6,14 +6,14 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import timedelta
 
 import torch.distributed as dist
 
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.lightning import ParallelStrategy, rank_zero_warn
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.watch import Watch
 
@@ -29,6 +29,11 @@ def warn_of_stale_addresses() -> None:
             f"torchrun --max-restarts={restarts}: set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 where torchrun is started, or workers "
             "that are started again may look for the ones before them"
         )
+
+
+def may_spoil_weights(plan: Plan) -> bool:
+    """Return whether a plan sums messages in place, so that a failure may leave half a sum in the weights."""
+    return any(sync.codec.exact and sync.what.slot != "gradients" for sync in plan)
 
 
 @contextmanager
@@ -58,29 +63,3 @@ def answers(where: str, rank: int, step: int, watch: Watch | None) -> Iterator[N
     finally:
         if watch is not None:
             watch.collective = None
-
-
-@contextmanager
-def rendezvous(strategy: ParallelStrategy, timeout: timedelta) -> Iterator[None]:
-    """Within the block, errors name the address at which the processes connect to each other.
-
-    Args:
-        strategy: Knows the address and, after the block, the rank.
-        timeout: How long processes wait for each other.
-
-    Raises:
-        SyncError: instead of a lost connection; all other errors pass.
-    """
-    try:
-        yield
-    except (RuntimeError, dist.DistError) as error:
-        if not _private.is_lost_connection(error):
-            raise
-        place = strategy.cluster_environment
-        assert place is not None
-        first = (str(error).splitlines() or [type(error).__name__])[0]
-        raise SyncError(
-            f"rank {strategy.global_rank} of {strategy.world_size} could not connect to the others at {place.main_address}:"
-            f"{place.main_port} within {timeout.total_seconds():g} s: start all processes with the same "
-            f"address, port and numbers of nodes and devices ({first})"
-        ) from error

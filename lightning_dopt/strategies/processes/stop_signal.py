@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import _thread
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import Any
 
+from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import SIGTERMException
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.processes.acknowledge import Acknowledgment
 
 PATIENCE = 10.0
 """Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
@@ -25,6 +26,7 @@ REQUEUE_PATIENCE = 20.0
 """Seconds from SLURM's warning, usually 60 to 120 s before the end, until ranks synchronize for it between two syncs."""
 ONCE = 60.0
 """Seconds after a save for a requeue during which a late warning of this rank counts as the same one."""
+TERMINATED = "SIGTERM received: training stops within a few steps, and saves first if it can."
 
 
 class StopSignal:
@@ -77,8 +79,11 @@ class StopSignal:
         self._interrupted = False
         # Only the main thread may set a signal handler.
         several = trainer.world_size > 1 and threading.current_thread() is threading.main_thread()
+        lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
         if several and signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # a handler of the user stays
             signal.signal(signal.SIGINT, self._on_interrupt)
+            lines[signal.SIGINT] = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
+        self._acknowledgment = Acknowledgment(lines if trainer.local_rank == 0 else {})
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
 
     def undo(self) -> None:
@@ -87,6 +92,7 @@ class StopSignal:
         Raises:
             KeyboardInterrupt: Ctrl-C was pressed after the last step.
         """
+        self._acknowledgment.close()
         self._undo()
         self._undo_requeue()
         if self._timer is not None:
@@ -119,13 +125,14 @@ class StopSignal:
     def _on_warning(self, signum: int, frame: object) -> None:
         if self._warned is None and time.monotonic() - self._saved > ONCE:
             self._warned = time.monotonic()
+            if self.trainer.local_rank == 0:
+                say("SLURM has warned of the time limit: all ranks save after the same step, and the job is requeued.")
 
     def _on_interrupt(self, signum: int, frame: object) -> None:
         if self._interrupted:
             raise KeyboardInterrupt
         self._interrupted, self._signaled = True, time.monotonic()
-        if self.trainer.is_global_zero:
-            print("\nAll ranks stop after the same step. Ctrl-C again stops at once.", file=sys.stderr, flush=True)
+        self._acknowledgment.tell(signum)
         if self._timer is None:
             # A second Ctrl-C, in case ranks cannot agree.
             self._timer = threading.Timer(INTERRUPT_PATIENCE, _thread.interrupt_main)
@@ -136,6 +143,7 @@ class StopSignal:
         if self._signaled is not None:
             return
         self._signaled = time.monotonic()
+        self._acknowledgment.tell(signum)
         if self.trainer.world_size == 1:
             _private.received_sigterm(self.trainer)
         launcher = self.trainer.strategy.launcher

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import nullcontext
 from itertools import chain
@@ -11,13 +12,16 @@ from torch import Tensor
 
 from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.comm.reminder import say
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.processes.failure import may_spoil_weights
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.resume import ExactResume, replica_files, tensors, whole_files
 from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.resume.rank_store import Main
+from lightning_dopt.strategies.resume.rank_files import mark_unfinished
+from lightning_dopt.strategies.resume.rank_store import Main, warns_on_error
 from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]
@@ -46,6 +50,8 @@ class ReplicaCheckpoints:
         self._showing = False
         self._given: State = {}
         self._schedules: State | None = None
+        self.first_step = 0
+        """The step with which the present fit has begun."""
 
     survives_fit = True
     """Whether the state of a replica's file still exists after training, so that it need not be copied."""
@@ -179,6 +185,32 @@ class ReplicaCheckpoints:
             save.tag, s.world_size, repr(s.plan), schedules=schedules, complete=save.complete
         )
         s.store.commit_state(save, main, write, options)
+
+    def rescue(self) -> str | None:
+        """Save this replica alone after a failure, as an ordinary checkpoint that replaces no complete one. Not collective.
+
+        Returns:
+            Its path; ``None`` if there is no folder for it, nothing new, or nothing that is known to be sound.
+        """
+        s = self.strategy
+        trainer = s.lightning_module.trainer  # type: ignore[union-attr]
+        folder = _private.folder_of_stale_last(trainer)
+        if folder is None or trainer.local_rank or s.engine is None or trainer.global_step <= self.first_step:
+            return None
+        if type(self.resume) is not ExactResume:  # a site continues from the store of its run
+            return None
+        if may_spoil_weights(s.plan):
+            return None
+        path = s.store.paths.here(os.path.join(folder, f"interrupted-rank{s.global_rank}.ckpt"))
+        with warns_on_error(f"{path} cannot be written"):
+            self.hide()
+            with patched(self, _alone=True):
+                checkpoint = ordinary(_private.dump_checkpoint(trainer))
+            mark_unfinished(checkpoint, trainer.lightning_module)
+            whole_files.direct(s.checkpoint_io).save_checkpoint(tensors.separated(checkpoint), path)
+            say(f"[rank {s.global_rank}] has saved its replica of step {trainer.global_step} as {path}")
+            return path
+        return None
 
     def cuts(self) -> dict[int, list[int]]:
         """The layouts of the anchors, which equal the weights at the end of a round."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from lightning_dopt.comm import SyncError
+from lightning_dopt.strategies.processes.rendezvous import HOST_AND_JOIN
 
 
 class Place(IntEnum):
@@ -54,4 +55,6 @@ def refuse_places(places: Sequence[int]) -> None:
     texts = [
         f"rank(s) {', '.join(map(str, r))} {_WORDS[Place.of(p)]} after {p // _KINDS} steps" for p, r in ranks.items()
     ]
-    raise SyncError(f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches")
+    raise SyncError(
+        f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {HOST_AND_JOIN}"
+    )

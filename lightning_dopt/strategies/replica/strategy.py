@@ -12,7 +12,8 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.comm import Link, ProcessGroupWorld
+from lightning_dopt._utils.patch import patched
+from lightning_dopt.comm import Link, ProcessGroupWorld, SyncError
 from lightning_dopt.comm.leave_out import make_leave_out
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.links import REST, OnLostPeer, make_links
@@ -184,6 +185,8 @@ class ReplicaStrategy(ReplicaEvaluation):
     _engine_class: type[Engine] = Engine
     writes = True
     """Whether this rank takes part in writing checkpoints."""
+    rescued: str | None = None
+    """The file in which this rank has saved its replica after the loss of other machines."""
     _has_local_steps = False
     """Whether :meth:`_local_step` can take the steps in which no sync is due."""
     _in_local_step = False
@@ -268,6 +271,11 @@ class ReplicaStrategy(ReplicaEvaluation):
         trainer.callbacks.insert(0, BeforeCallbacks(self, not self.driver.idle))
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, trainer.callbacks)
+
+    def on_train_start(self) -> None:
+        """Also note the step with which this fit begins."""
+        self._checkpoints.first_step, self.rescued = self._trainer.global_step, None
+        super().on_train_start()
 
     def _options(self) -> str:
         """The options that must be equal on all ranks, as text."""
@@ -375,6 +383,8 @@ class ReplicaStrategy(ReplicaEvaluation):
             self._in_local_step = False
         driver.writes.stepped()
         driver.engine.count()
+        if driver.speeds is not None:
+            driver.speeds.stepped()
         driver.meter.stepped()
         return out
 
@@ -411,6 +421,13 @@ class ReplicaStrategy(ReplicaEvaluation):
             self.driver.meter.log_if_due(self.driver.engine, self.consensus.distance)
 
     # ------------------------------------------------------------------ failure and end
+
+    def on_exception(self, exception: BaseException) -> None:
+        """If the other machines are lost, also save this replica next to the last checkpoint."""
+        super().on_exception(exception)
+        if isinstance(exception, SyncError) and self.num_nodes > 1 and self._watch is not None and not self.steps_alone:
+            with patched(self._watch, saving=True):
+                self.rescued = self._checkpoints.rescue()
 
     def teardown(self) -> None:
         """Release what belongs to this fit. Waits for other ranks only if there was nothing to train."""

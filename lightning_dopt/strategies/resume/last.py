@@ -9,7 +9,7 @@ from typing import Any
 from fsspec.core import url_to_fs
 
 from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
-from lightning_dopt.strategies.resume import addresses, replica_files, whole_files
+from lightning_dopt.strategies.resume import addresses, own_paths, replica_files, whole_files
 from lightning_dopt.strategies.resume.disks import Disks
 from lightning_dopt.strategies.resume.shard_folders import META
 
@@ -47,11 +47,38 @@ def _nearest(trainer: Any) -> str | None:
     return None
 
 
-def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
+def folders(trainer: Any) -> list[str]:
+    """Return the folders of the callbacks that save checkpoints."""
+    on_errors = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
+    return [folder for _, folder in _savers(trainer)] + [os.path.dirname(path) for path in on_errors]
+
+
+def try_writes(disks: Disks, paths: own_paths.OwnPaths, trainer: Any) -> None:
+    """Try a write in each local folder to which this fit will save, so that no training is lost to it. Collective.
+
+    Raises:
+        OSError: on all ranks, if one cannot write.
+    """
+    due = []
+    for saver, folder in _savers(trainer):
+        saves = saver.save_top_k != 0 or saver.save_last
+        takes_part = trainer.is_global_zero or not saver.save_weights_only
+        if saves and takes_part and whole_files.is_local(folder):
+            due.append(paths.here(folder))
+
+    def write() -> None:
+        for folder in due:
+            own_paths.try_write(folder)
+
+    disks.agreed(f"cannot write checkpoints to {', '.join(dict.fromkeys(due))}", write)
+
+
+def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, wants_last: bool) -> Any:
     """Return this rank's path, or that of the first rank that has one. Collective.
 
     Args:
         disks: All ranks.
+        paths: The folders of this machine.
         path: The path that Lightning has chosen on this rank; ``None`` if it has found nothing.
         trainer: Trainer of this run.
         wants_last: Whether the user has asked for ``"last"``.
@@ -59,19 +86,19 @@ def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
     Raises:
         FileNotFoundError: a node has a part of the last checkpoint, and the first node has nothing of it.
     """
-    parts = _parts_of_last(trainer) if wants_last and not path else {}
+    parts = _parts_of_last(trainer, paths) if wants_last and not path else {}
     reports = disks.gather((str(path) if path else None, parts, disks.node))
     chosen = next((theirs for theirs, _, _ in reports.values() if theirs), None)
     if chosen is not None:
         return path or chosen
     _, first_parts, first_node = reports[min(reports)]
     for _, theirs, node in reports.values():
-        for main, has_files in theirs.items():
+        for main, part in theirs.items():
             # A kill during the first save leaves the folder on the first node.
-            if has_files and main not in first_parts:
+            if part and main not in first_parts:
                 raise FileNotFoundError(
                     f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
-                    f"{main}.replicas away there to start from the beginning"
+                    f"{part} away there to start from the beginning"
                 )
     if not wants_last or trainer.state.fn != TrainerFn.FITTING:
         return None
@@ -84,14 +111,24 @@ def agree(disks: Disks, path: Any, trainer: Any, wants_last: bool) -> Any:
     return found
 
 
-def _parts_of_last(trainer: Any) -> dict[str, bool]:
-    """The checkpoints that ``"last"`` may mean and that have a folder for the ranks' files here; true if it is not empty."""
+def _parts_of_last(trainer: Any, paths: own_paths.OwnPaths) -> dict[str, str]:
+    """Return the checkpoints that ``"last"`` may mean and that have a folder for the ranks' files here.
+
+    Each has the path of this folder, or an empty text if the folder is empty.
+    """
     mains = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
     for saver, folder in _savers(trainer):
         pattern = ".*" if saver.save_last == "link" else _last(saver)
-        matches = (re.fullmatch(rf"({pattern})\.replicas", name) for name in whole_files.names(folder))
-        mains += [os.path.join(folder, match[1]) for match in matches if match]
-    return {main: bool(replica_files.saves(main)) for main in mains if whole_files.exists(f"{main}.replicas")}
+        for place in paths.places(folder):
+            names = whole_files.names(place)
+            matches = (re.fullmatch(rf"({pattern})\.replicas", name) for name in names)
+            mains += [os.path.join(folder, match[1]) for match in matches if match]
+    parts: dict[str, str] = {}
+    for main in mains:
+        for place in paths.places(main):
+            if not parts.get(main) and whole_files.exists(f"{place}.replicas"):
+                parts[main] = f"{place}.replicas" if replica_files.saves(place) else ""
+    return parts
 
 
 def _savers(trainer: Any) -> list[tuple[Any, str]]:

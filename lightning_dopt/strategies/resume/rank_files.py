@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from lightning_dopt.lightning import LightningModule, ParallelStrategy, SIGTERMException, TrainerFn
 from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.resume import last
+from lightning_dopt.strategies.resume import last, whole_files
 from lightning_dopt.strategies.resume.disks import Disks
 from lightning_dopt.strategies.resume.rank_store import RankStore, warns_on_error
 from lightning_dopt.strategies.resume.resume import ExactResume
@@ -37,6 +37,7 @@ class HasStore(ParallelStrategy):
     """A strategy with a :class:`RankStore`. Its ranks agree on the checkpoint that a run resumes from."""
 
     _wants_last = False
+    _own_folders: list[str] | None = None
 
     @cached_property
     def store(self) -> RankStore:
@@ -59,10 +60,27 @@ class HasStore(ParallelStrategy):
             return None  # only the first node is sure to have it
         return (last.last_at_address(trainer) if self._wants_last else None) or wanted
 
+    def note_folders(self, trainer: Any) -> None:
+        """Note the folders of this rank's callbacks, before their ``setup`` replaces them with those of rank 0."""
+        self._own_folders = last.folders(trainer)
+
     def agree_on_checkpoint(self, trainer: Any, path: Any) -> Any:
-        """Return the path that this rank loads from, given the one that Lightning has chosen here. Collective."""
+        """Return the path that this rank loads from, given the one that Lightning has chosen here. Collective.
+
+        Raises:
+            OSError: a rank cannot write where this fit will save.
+        """
         wants_last, self._wants_last = self._wants_last, False
-        path = last.agree(Disks(self, self.world_size > 1), path, trainer, wants_last)
+        folders, self._own_folders = self._own_folders, None
+        disks, paths = Disks(self, self.world_size > 1), self.store.paths
+        if folders is not None:  # not for the loads of a tuner, in the middle of a fit
+            if getattr(self, "num_nodes", 1) > 1:
+                # Rank 0 names its folders as they are now: a callback may have chosen another one in its setup.
+                paths.agree(disks, last.folders(trainer) if self.global_rank == 0 else folders)
+            saves = trainer.state.fn == TrainerFn.FITTING and not trainer.fast_dev_run
+            if saves and whole_files.keeps_everything(self.checkpoint_io):  # a custom plugin may write elsewhere
+                last.try_writes(disks, paths, trainer)
+        path = last.agree(disks, paths, path, trainer, wants_last)
         self.store.all_load = bool(path)
         return path
 

@@ -12,6 +12,7 @@ from lightning_dopt.lightning import CheckpointIO, rank_zero_info
 from lightning_dopt.strategies.resume import references, replica_files, whole_files
 from lightning_dopt.strategies.resume.copies import release_freed_memory
 from lightning_dopt.strategies.resume.disks import Disks, Ranks
+from lightning_dopt.strategies.resume.own_paths import OwnPaths
 
 T = TypeVar("T")
 State = dict[str, Any]
@@ -67,6 +68,7 @@ class RankReader:
     def __init__(self, ranks: StoringRanks) -> None:
         self.ranks = ranks
         self.saves = replica_files.Saves()
+        self.paths = OwnPaths()
         self.all_load = False
         """Whether all ranks take part in the next load, as when Lightning restores a run."""
 
@@ -104,8 +106,8 @@ class RankReader:
         if not everywhere:
             entry = disks.gather(entry if self.ranks.global_rank == first else None)[first]
         linked = os.path.join(os.path.dirname(str(path)), os.path.basename(there))  # only rank 0 has the link
-        places = list(dict.fromkeys([str(path), linked, there]))
-        return Main(path, state if save == meant else None, entry, places, everywhere, disks, read)
+        places = dict.fromkeys(place for name in (path, linked, there) for place in self.paths.places(name))
+        return Main(path, state if save == meant else None, entry, list(places), everywhere, disks, read)
 
     def whole(self, main: Main) -> State:
         """The contents of the main file, which travels to the nodes that lack it. Collective."""
@@ -176,7 +178,7 @@ class RankReader:
         others = (_existing(main, tag, other, size) for other in sources if other != references.MAIN)
         aside = rank not in lacking and any(_is_large(file, place) for file in others)
         self._complete(main, tag, completion, sources, lacking, place if aside else None)
-        self.saves.continues(main.path, tag)
+        self.saves.continues(self.paths.here(main.path), tag)
         return completion.state(), []
 
     def _complete(

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,7 +16,7 @@ from torch import Tensor
 from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.strategies.resume import references, replica_files, tensors, whole_files
+from lightning_dopt.strategies.resume import own_paths, references, replica_files, tensors, whole_files
 from lightning_dopt.strategies.resume.background import Background
 from lightning_dopt.strategies.resume.copies import snapshot
 from lightning_dopt.strategies.resume.disks import Disks
@@ -28,7 +29,7 @@ class Save(NamedTuple):
     """A save of which this rank's file is written, or is being written in the background."""
 
     path: str
-    """Path of the main file, as rank 0 names it."""
+    """Path of the main file on this machine, with the name that rank 0 has given it."""
     tag: str
     """The folder of the ranks' files."""
     complete: bool
@@ -69,7 +70,7 @@ class RankStore(RankReader):
 
     def protects(self, path: Any) -> bool:
         """Whether a save must be left out: one of a failed run would replace a complete one of the same fit."""
-        if not (self.ranks.interrupted and self.ranks.world_size > 1 and str(path) in self._committed):
+        if not (self.ranks.interrupted and self.ranks.world_size > 1 and self.paths.here(path) in self._committed):
             return False
         rank_zero_warn(f"{path} is not replaced: the run has failed, and it holds the last complete state of all ranks")
         return True
@@ -125,8 +126,9 @@ class RankStore(RankReader):
         if ranks.global_rank == 0:
             replica_files.announce(path)
         large = whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own)
-        offers = disks.gather((str(path), self.saves.new(step), self._take_removed(), large))
-        path, tag, removed, _ = offers[min(offers)]  # names may contain metrics that differ between ranks
+        offers = disks.gather(((str(path), own_paths.bases()), self.saves.new(step), self._take_removed(), large))
+        named, tag, removed, _ = offers[min(offers)]  # names may contain metrics that differ between ranks
+        path = self._here(path, *named)
         self._follow(removed, path)
         save = Save(path, tag, len(offers) == ranks.world_size, tuple(offers))
         if save.complete and all(offer[3] for offer in offers.values()):
@@ -149,6 +151,15 @@ class RankStore(RankReader):
         else:
             disks.agreed(f"cannot write {file}", write)
         return save
+
+    def agree_on_path(self, path: Any) -> str:
+        """Return the path on this machine of a checkpoint without files of the ranks. Collective."""
+        offers = self.writers().gather((str(path), own_paths.bases()))
+        return self._here(path, *offers[min(offers)])
+
+    def _here(self, own: Any, first: str, first_bases: list[str]) -> str:
+        self.paths.learn(os.path.dirname(first), os.path.dirname(str(own)), first_bases)
+        return self.paths.here(first)
 
     def commit(self, save: Save, write_main: Callable[[], None]) -> None:
         """Write the main file, and only then remove the saves that it replaces from every disk. Collective.
@@ -221,9 +232,9 @@ class RankStore(RankReader):
             now: Whether every rank removes them at once. Otherwise rank 0 decides, and other disks follow at the next save or
                 :meth:`sweep`: callbacks that rank a metric of their own may keep different checkpoints on each rank.
         """
-        self._committed.discard(str(path))
+        self._committed.discard(self.paths.here(path))
         if now:
-            self._follow([(str(path), replica_files.saves(path))], None)
+            self._follow([(str(path), replica_files.saves(self.paths.here(path)))], None)
         elif self.ranks.global_rank == 0:
             self._removed.append((str(path), replica_files.remove(path)))
 
@@ -238,7 +249,8 @@ class RankStore(RankReader):
         return removed
 
     def _follow(self, removed: list[tuple[str, list[str]]], written: str | None) -> None:
-        for path, tags in removed:
+        for named, tags in removed:
+            path = self.paths.here(named)
             with warns_on_error(f"files of {path} cannot be removed"):
                 replica_files.remove(path, tags, keep_folder=path == written)
                 if self.remove_more is not None:

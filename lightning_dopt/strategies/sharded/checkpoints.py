@@ -72,7 +72,7 @@ class ShardedCheckpoints:
             entry["chunks"] = s.experts.chunks  # another number would round sums in another order
         if not self.trained or "optimizer_states" not in checkpoint:
             s.store.sweep()
-            self._write(checkpoint | {KEY: entry}, str(s.broadcast(path)), write)
+            self._write(checkpoint | {KEY: entry}, s.store.agree_on_path(path), write)
             return
         between = None if s._nodes is None else s._nodes.rank_state()
         save = s.store.write(path, s.steps, (between or {}) | self._own_state(checkpoint))
@@ -120,7 +120,7 @@ class ShardedCheckpoints:
                 checkpoint = read(local)
             return checkpoint | {"state_dict": module.state_dict() if weights is None else weights}
 
-        with shard_folders.on_this_disk(disks, path, leader) as here:
+        with shard_folders.on_this_disk(disks, s.store.paths.existing(path), leader) as here:
             main = s.store.find(path, lambda _: shard_folders.read_head(here, self.weights_only), KEY, "ranks")
             entry = main.entry or {}
             checkpoint = shard_folders.load(disks, here, leader, main.state is not None, entry.get("files"), read_here)

@@ -6,9 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import Trainer
-from lightning_dopt.strategies._private import dump_checkpoint
+from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.sites.pretrained import Pretrained
 from lightning_dopt.strategies.sites.runtime import pretrained, trees
 from lightning_dopt.strategies.sites.tensors import SiteTensors, whole
@@ -17,13 +15,12 @@ EXPORT = "lightning_dopt.export"
 """Entry of a checkpoint that describes its model."""
 
 
-def constants(trainer: Trainer, tensors: SiteTensors) -> bytes:
-    """Return the packed constants on rank 0, from a checkpoint as the module's own hook leaves it. Collective."""
-    module, present = trainer.lightning_module, tensors.present()
+def constants(loop: Loop, tensors: SiteTensors) -> bytes:
+    """Return the packed constants on rank 0, from a checkpoint as the loop writes it. Collective."""
+    module, present = loop.module, tensors.present()
     names = {id(present[name]): name for name in tensors.names}
     plain = module.state_dict(keep_vars=True)
-    with patched(trainer.strategy, lightning_module_state_dict=plain.copy):
-        checkpoint = dump_checkpoint(trainer, weights_only=True)
+    checkpoint = loop.checkpoint_of(plain)
     state, about = checkpoint["state_dict"], checkpoint.get(EXPORT)
     aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
     if not set(tensors.parameters) <= set(aliases.values()):  # the hook has converted weights, or left trained ones out

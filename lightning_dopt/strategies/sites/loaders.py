@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 from lightning_dopt._utils.patch import patch, patched
@@ -15,19 +17,23 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import PartitionSampler
 from lightning_dopt.lightning import Trainer, rank_zero_warn, update_dataloader
+from lightning_dopt.strategies.sites.first_pass import Bookmark, FirstPassSampler, order_of
 from lightning_dopt.strategies.sites.runtime.options import OWNER
 
 
 class SiteLoaders:
-    """Changes the samplers of a site's training loaders. Site 0 without ``shares`` reads what DDP reads.
+    """Changes the samplers of a site's training loaders. Site 0 without ``shares`` or a launcher reads what DDP reads.
 
     Args:
         number: Number of the site.
         shares: Into how many parts the sites divide the samples; ``None`` lets each read all.
+        folder: The folder of ``dopt host`` or ``dopt join``. Machines under them read in the order of :mod:`.first_pass`.
     """
 
-    def __init__(self, number: int, shares: int | None) -> None:
-        self.number, self.shares = number, shares
+    def __init__(self, number: int, shares: int | None, folder: Path | None = None) -> None:
+        self.number, self.shares, self.folder = number, shares, folder
+        self.run = ""
+        """A name of the run, from the time at which this site has joined it."""
         self.began = 0
         """The run's step at which this order of the data began: a site that returns without a checkpoint takes a new one."""
         self.training = False
@@ -57,6 +63,8 @@ class SiteLoaders:
             return loader
         if self.shares is not None:
             sampler = self._share(sampler, len(loader.dataset), batches)
+        elif self.folder is not None and type(sampler) in (DistributedSampler, PartitionSampler):
+            sampler = self._in_shared_order(sampler, len(loader.dataset))
         elif not sampler.shuffle:
             self._explain(sampler)
             return loader
@@ -70,6 +78,19 @@ class SiteLoaders:
         self.began = step
         for sampler, seed in self._samplers:
             sampler.seed = key(seed, self.number, step) % 2**31 if self.number or step else seed
+            if isinstance(sampler, FirstPassSampler) and self.folder is not None and self.run:
+                name = f"{self.run}-{len(sampler.indices)}-{dist.get_rank()}.json"
+                sampler.continue_at(Bookmark(self.folder / "read" / name), step)
+
+    def _in_shared_order(self, sampler: Any, size: int) -> FirstPassSampler:
+        """Return a sampler with this rank's part of the samples, in the machine's order."""
+        order = order_of(self.number, size, sampler.shuffle)
+        if isinstance(sampler, PartitionSampler):
+            place = torch.empty_like(order).scatter_(0, order, torch.arange(size, device="cpu"))
+            indices = sampler.indices[place[sampler.indices].argsort()]
+        else:
+            indices = order[sampler.rank % size :: sampler.num_replicas]
+        return FirstPassSampler(indices, sampler.seed, sampler.shuffle, len(sampler))
 
     def _share(self, sampler: Any, size: int, batches: BatchSampler | None) -> PartitionSampler:
         """Keep those of a rank's samples that are in this site's share. Shares depend on the size of the data set alone."""

@@ -1,4 +1,4 @@
-"""The rounds of a site between Lightning's batches."""
+"""The rounds of a site between the steps of a training loop."""
 
 from __future__ import annotations
 
@@ -7,34 +7,35 @@ import contextlib
 import dataclasses
 import math
 import time
-import warnings
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
+from lightning_dopt._earlier import defaults
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine.masked_gradients import MaskedGradients
-from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer.ramp import inner_kind
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies._private import unwrap_optimizer
-from lightning_dopt.strategies.base.facts import shared_facts
-from lightning_dopt.strategies.base.meter import exact
+from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
-from lightning_dopt.strategies.sites import _private
+from lightning_dopt.strategies.sites import hosted
 from lightning_dopt.strategies.sites.constants import constants
+from lightning_dopt.strategies.sites.first_pass import shared_seed
 from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.pretrained import Pretrained
-from lightning_dopt.strategies.sites.runtime import stopping
+from lightning_dopt.strategies.sites.runtime import joining, stopping
 from lightning_dopt.strategies.sites.runtime.joining import Entry
 from lightning_dopt.strategies.sites.runtime.layout import Layout
-from lightning_dopt.strategies.sites.runtime.options import OWNER
+from lightning_dopt.strategies.sites.runtime.options import OWNER, Options
 from lightning_dopt.strategies.sites.runtime.site import Site
+from lightning_dopt.strategies.sites.runtime.stores import Store, open_store
 from lightning_dopt.strategies.sites.tensors import SiteTensors, is_sharded
 from lightning_dopt.strategies.sites.writes import Writes
 
@@ -47,11 +48,14 @@ ADVICE_SECONDS = 120.0
 """Time that a site must have waited before it advises longer rounds."""
 
 
-class SiteRounds(Callback):
-    """The first callback of a site's fit, on every rank. The run's steps are the Trainer's ``global_step``.
+class SiteRounds:
+    """The rounds of a site, on every rank. The loop's steps are those of the run.
+
+    A loop calls :meth:`enter` and :meth:`join`. In each step it calls :meth:`before_step`, :meth:`add_samples` and
+    :meth:`after_step`. It ends with :meth:`finish`, and in any case with :meth:`close`.
 
     Args:
-        trainer: Trainer of the fit.
+        loop: The training loop.
         plan: The plan between the sites.
         leader: Runs the protocol on rank 0.
         run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
@@ -69,76 +73,91 @@ class SiteRounds(Callback):
 
     def __init__(
         self,
-        trainer: Trainer,
+        loop: Loop,
         plan: Plan,
         leader: Leader,
         run: Callable[[Callable[[], Coroutine[Any, Any, T]]], T],
     ) -> None:
-        self.trainer, self.plan, self.leader = trainer, plan, leader
+        self.loop, self.plan, self.leader = loop, plan, leader
         self._run: Any = run
+        self._store: Store | None = None
         self.active = False
         """Whether the site has joined, and has not finished."""
-        self._has_jumped = self._told = False
-        self._entered = time.time()
+        self._told = False
+        self._entered = hosted.started_at()
         self._validated: tuple[str, int] | None = None
-        """The last record and the step at the last validation."""
+        """The name of the shared model, and the step, at the last validation."""
         self._validates_own = False
         """Whether validation has turned out to be more frequent than rounds."""
         self._own_validated_at = -1
-        self._head = ""
+        self._model_id = ""
         self._counted = self._planned = self._next_sync = -1
         self._samples: Tensor | float = 0.0
         self._loss: Tensor | float = 0.0
         self._batches = 0
         self._since = 0.0
         self._reported = 0, 0
-        self._numbers: dict[str, float] = {}
-
-    @property
-    def _ledger(self) -> Ledger:
-        ledger: Ledger = self.trainer.strategy.ledger  # type: ignore[attr-defined]
-        return ledger
-
-    @property
-    def _in_last_batch(self) -> bool:
-        return self.trainer.is_last_batch and self.trainer.current_epoch + 1 == self.trainer.max_epochs
+        self.numbers: dict[str, float] = {}
+        """The counts for logs, as of the last sync."""
 
     # ------------------------------------------------------------------ start
 
-    def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None]) -> None:
-        """Load the run's model, or start the run from the module's, and move the Trainer to the run's step.
+    def enter(self, url: str, options: Options, store_options: Mapping[str, Any]) -> bool:
+        """Enter the run, which needs no model yet. Return whether it began with the ``slow_link`` of 0.1.0, which it keeps.
+
+        Raises:
+            ValueError: the address, the secret or the plan is wrong.
+        """
+
+        async def enter() -> tuple[int, bool]:
+            store = self._store = open_store(url, store_options)
+            self.entry = await joining.enter(store, options, self.plan, rank_zero_warn, say=rank_zero_info)
+            return self.entry.number, self.entry.began_earlier
+
+        number, began_earlier = self._run(enter)
+        if began_earlier:
+            given, self.plan = self.plan, defaults.of_format(3, self.plan)
+            if self.leader.leads:
+                defaults.say_continues(self.plan, given)
+        self.loaders = SiteLoaders(number, options.shares, options.folder)
+        return bool(began_earlier)
+
+    def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None], ledger: Ledger) -> None:
+        """Load the run's model, or start the run from the module's, and move the loop to the run's step.
 
         Args:
             saved: From :meth:`own_state`, if training is resumed.
             reseed: Gives this site random numbers of its own, by its number and first step.
+            ledger: Counts bytes and waits.
 
         Raises:
             ValueError: the run has another model, is behind the checkpoint, or is another one that has ended.
         """
-        trainer, leader = self.trainer, self.leader
-        self.tensors = leader.tensors = tensors = SiteTensors(trainer.lightning_module)
+        loop, leader = self.loop, self.leader
+        self._ledger = ledger
+        self.tensors = leader.tensors = tensors = SiteTensors(loop.module)
         layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
-        self._copies = CopiesOfWeights(list(map(unwrap_optimizer, trainer.optimizers)))
-        known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
-        estimate = trainer.estimated_stepping_batches if known else math.inf
+        self.follow_optimizers()
+        end, estimate = loop.ends()
         self._frozen = FrozenWeights(tensors, saved or {})
-        self._rates = (saved or {}).get("rates") or _learning_rates(trainer)
+        self._rates = (saved or {}).get("rates") or _learning_rates(loop.optimizers)
         self._validates_own = (saved or {}).get("validates_own", False)
-        more = {"facts": shared_facts(trainer), "digests": self._frozen.digests, "rates": self._rates}
+        more = {"facts": loop.shared_facts(), "digests": self._frozen.digests, "rates": self._rates}
+        more["data_seed"] = shared_seed()
         own = saved["own"] if saved else None
         if self.entry is not None:
-            end = trainer.max_steps if trainer.max_steps > 0 else math.inf
             self.site = Site(self.entry, layout, leader, end, estimate)
         self._run(partial(self._restore_live, own))
         present = tensors.present()
         self.writes = Writes(present[name] for name in tensors.parameters)
         if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
             self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
-        inner = inner_kind(list(map(unwrap_optimizer, trainer.optimizers)))
+        inner = inner_kind(loop.optimizers)
         for fragment in layout.fragments:
             fragment.masked, fragment.inner = () if self.masks is None else self.masks.names, inner
+            fragment.device = present[next(iter(tensors.parameters))].device
         with self._copies.following():
-            state = self._run(partial(self._join, saved, trainer.global_step, more))
+            state = self._run(partial(self._join, saved, loop.step, more))
         self.writes.synced()
         self.active = True
         self._joined, self._waited_before = time.perf_counter(), self._ledger.entry(LABEL).stall_s
@@ -146,6 +165,7 @@ class SiteRounds(Callback):
         if self._stores_constants:
             self._store_constants()
         began = 0 if state["step"] == state["start"] else state["step"]
+        self.loaders.run = self._creator
         self.loaders.begin_at(saved["began"] if saved else began)
         number = self.loaders.number
         # All sites may have called seed_everything, or resume from one checkpoint. Earlier releases saved no number.
@@ -154,6 +174,10 @@ class SiteRounds(Callback):
             reseed(number, began)
         self._follow(state)
 
+    def follow_optimizers(self) -> None:
+        """Take the loop's present optimizers."""
+        self._copies = CopiesOfWeights(self.loop.optimizers)
+
     async def _restore_live(self, own: dict[str, Any] | None) -> None:
         """A sharded checkpoint has the anchors only, but copies in the optimizer's state belong to the live weights."""
         for fragment in own["fragments"] if own else ():
@@ -161,7 +185,7 @@ class SiteRounds(Callback):
                 await self.leader.write(fragment["live"])
 
     async def _join(self, saved: dict[str, Any] | None, step: int, more: dict[str, Any]) -> dict[str, Any]:
-        site, module = self.site, self.trainer.lightning_module
+        site, module = self.site, self.loop.module
         own = saved["own"] if saved else None
         model = await site.join(self._frozen.hash, step, own, more, lambda: Pretrained(module).lookup)
         url, name = site.client.store.url, site.options.name
@@ -180,10 +204,16 @@ class SiteRounds(Callback):
                 f"site {name} has the learning rates {self._rates}, the run's first site {model['rates']}; their changes are "
                 "averaged all the same"
             )
+        if site.options.folder is not None and model.get("data_seed", more["data_seed"]) != more["data_seed"]:
+            rank_zero_warn(
+                f"site {name} has another seed than the run's first site, so machines with the same data repeat samples of "
+                "each other; give seed_everything the same number on all"
+            )
         if site.created and saved is not None:
             rank_zero_warn(
                 f"site {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
             )
+        hosted.tell_joined()
         where = "starts the run" if site.created else f"joins at step {site.step}"
         ended = "; the run was stopped" if site.stopped else "; the run has ended" if site.ended else ""
         rank_zero_info(f"site {name}, number {site.member.number}, {where}: {url}{ended}")
@@ -201,55 +231,61 @@ class SiteRounds(Callback):
             rank_zero_warn(f"{line}, and returns the run's model")
             return
         more = f"`dopt stop {url} --undo`" if site.stopped else "a larger max_steps"
-        raise ValueError(
-            f"{line}; take another address for a new run, {more} to continue it, or `dopt export` for its model"
-        )
+        other = "another address" if site.options.folder is None else "another bucket or --dir"
+        raise ValueError(f"{line}; take {other} for a new run, {more} to continue it, or `dopt export` for its model")
 
     def _store_constants(self) -> None:
-        blob = constants(self.trainer, self.tensors)
+        blob = constants(self.loop, self.tensors)
         self._run(lambda: self.site.store_constants(blob))
 
     # ------------------------------------------------------------------ steps
 
-    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        """Before the first batch of a step, skip the steps that this site has no time for."""
-        if not self.active:
+    def before_step(self, may_skip: bool) -> None:
+        """Skip the steps that this site has no time for, if the loop can follow. Further calls within a step do nothing."""
+        if self._planned == self.loop.step:
             return
-        if self._planned != trainer.global_step:
-            paced = self.leader.leads and pl_module.automatic_optimization
-            told = (self.site.skip(_private.next_save(trainer)), self.site.next_sync) if paced else (0, self._next_sync)
-            skips, self._next_sync = self.leader.tell(*told)
-            self._jump(skips)
-            self._planned = trainer.global_step
-        self._samples = self._samples + _count(pl_module, batch)
+        skips, next_sync = 0, self._next_sync
+        if self.leader.leads:
+            if may_skip:
+                skips = self.site.skip(self.loop.next_save())
+            next_sync = self.site.next_sync  # it moves when a silent store answers again
+        skips, self._next_sync = self.leader.tell(skips, next_sync)
+        self._jump(skips)
+        self._planned = self.loop.step
 
-    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
-        """Look for weights that the forward pass has written, unless an optimizer may have changed some since."""
-        if self.active and pl_module.automatic_optimization and updates_last(unwrap_optimizer(optimizer)):
+    def add_samples(self, count: Tensor | float) -> None:
+        """Add a batch to the site's weight; see :func:`count_of`."""
+        self._samples = self._samples + count
+
+    def add_loss(self, loss: Tensor, factor: float = 1.0) -> None:
+        """Note the loss of a batch for ``dopt status``. It stays a tensor, so that the host does not wait for the device."""
+        if self.leader.leads and loss.numel() == 1:
+            self._loss = self._loss + loss.detach().reshape(()).float() * factor
+            self._batches += 1
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Look for weights that the forward pass has written, unless the optimizer may have changed some since."""
+        if updates_last(optimizer):
             self.writes.compare()
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
-        """After an optimizer step, send or apply what is due."""
-        if not self.active:
-            return
-        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-        if self.leader.leads and isinstance(loss, Tensor) and loss.numel() == 1:
-            # Lightning has divided the loss; it stays a tensor, so that the host does not wait for the device.
-            self._loss = self._loss + loss.detach().reshape(()).float() * trainer.accumulate_grad_batches
-            self._batches += 1
-        steps = self._count_steps()
-        if not steps:
-            return
+    def after_step(self, ends: bool = False) -> bool:
+        """Send or apply what is due, if the loop has taken a step. Return whether there was a sync.
+
+        Args:
+            ends: Whether the loop ends here, even if that is before the step that it has announced.
+        """
+        if not self._count_steps():
+            return False
         self.writes.stepped()
         if self.masks is not None:
             self.masks.stepped()
-        ends = self._in_last_batch
-        if trainer.global_step >= self._next_sync or ends:
-            self._sync(partial(self._synced, ends))
-            pl_module.log_dict({name: exact(value) for name, value in self._numbers.items()}, on_epoch=False)
+        if self.loop.step < self._next_sync and not ends:
+            return False
+        self._sync(partial(self._synced, ends))
+        return True
 
     def _count_steps(self) -> int:
-        steps, self._counted = self.trainer.global_step - self._counted, self.trainer.global_step
+        steps, self._counted = self.loop.step - self._counted, self.loop.step
         if steps:
             now = time.perf_counter()
             for _ in range(steps if self.leader.leads else 0):
@@ -314,41 +350,21 @@ class SiteRounds(Callback):
             "comm/skipped_steps": site.skipped,
             "comm/received_bytes": traffic.received,
         }
-        place = {"step": site.step, "next": site.next_sync, "head": site.head.digest}
+        place = {"step": site.step, "next": site.next_sync, "model": site.model_id}
         return place | {"ended": site.ended, "spoiled": site.spoiled, "log": numbers}
 
     def _follow(self, state: dict[str, Any]) -> None:
-        trainer = self.trainer
-        self._jump(state["step"] - trainer.global_step)
-        self._next_sync, self._numbers = state["next"], state["log"]
-        self._head = state["head"]
-        self._counted, self._since = trainer.global_step, time.perf_counter()
-        at_limit = 0 < trainer.max_steps <= trainer.global_step or self._in_last_batch
-        if state["ended"] and not at_limit:
-            trainer.should_stop = True
+        self._jump(state["step"] - self.loop.step)
+        self._next_sync, self.numbers = state["next"], state["log"]
+        self._model_id = state["model"]
+        self._counted, self._since = self.loop.step, time.perf_counter()
+        if state["ended"]:
+            self.loop.stop()
 
     def _jump(self, steps: int) -> None:
-        """Move the Trainer's step, and the schedules that follow it."""
-        if steps <= 0:
-            return
-        trainer, module = self.trainer, self.trainer.lightning_module
-        first = trainer.global_step
-        _private.skip_steps(trainer, steps)
-        self._counted = trainer.global_step
-        for config in trainer.lr_scheduler_configs:
-            if config.reduce_on_plateau:
-                continue
-            if module.automatic_optimization and config.interval == "step":
-                with warnings.catch_warnings():
-                    warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
-                    for _ in range((first + steps) // config.frequency - first // config.frequency):
-                        module.lr_scheduler_step(config.scheduler, None)
-            elif not self._has_jumped:
-                rank_zero_warn(
-                    f"{OWNER}: this site skips steps of the run, and {type(config.scheduler).__name__} does not follow; use a "
-                    "schedule with interval='step', or compute the rate from trainer.global_step"
-                )
-        self._has_jumped = True
+        if steps > 0:
+            self.loop.skip(steps)
+            self._counted = self.loop.step
 
     # ------------------------------------------------------------------ the run's model
 
@@ -359,32 +375,36 @@ class SiteRounds(Callback):
         self.site.make_room()
         return self.site.anchors()
 
-    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Validate the run's model; the strategy restores this site's weights after all callbacks.
+    def before_validation(self) -> None:
+        """Put the run's model into the module, until :meth:`after_validation`.
 
         If that would repeat a result, on which callbacks stop the run or lower its rate, the site's own weights are validated
         from then on. Results of the two in turns could not be compared.
         """
         if not self.active or self.tensors.shown:
             return
-        head, step = self._validated or ("", -1)
-        if head == self._head and step != trainer.global_step and not self._validates_own:
+        model_id, step = self._validated or ("", -1)
+        if model_id == self._model_id and step != self.loop.step and not self._validates_own:
             self._validates_own = True
             rank_zero_warn(
                 f"{OWNER}: validation is more frequent than rounds, so from now on it takes this site's own weights instead of "
                 "the run's model, and so do the checkpoints that follow it"
             )
-        self._validated = self._head, trainer.global_step
+        self._validated = self._model_id, self.loop.step
         if self._validates_own:
-            self._own_validated_at = trainer.global_step
+            self._own_validated_at = self.loop.step
         else:
-            self.tensors.show(self.anchors())
-            self.writes.mark()
+            self.show()
+
+    def show(self) -> None:
+        """Put the run's model into the module, until :meth:`after_validation`, even if it has been validated before."""
+        self.tensors.show(self.anchors())
+        self.writes.mark()
 
     @property
     def module_is_as_validated(self) -> bool:
         """Whether a checkpoint takes the module as it is, so that it holds the weights that its metrics are of."""
-        return self.tensors.shown or self._own_validated_at == self.trainer.global_step
+        return self.tensors.shown or self._own_validated_at == self.loop.step
 
     def after_validation(self) -> None:
         """Continue with the site's own weights, or with those that the user's code has written."""
@@ -431,35 +451,48 @@ class SiteRounds(Callback):
         await self.site.finish()
         return self._state() | {"ended": False}
 
-    def leave(self) -> None:
-        """Say goodbye after a signal or an error, if the store answers soon. Not collective."""
+    def close(self, failed: bool) -> None:
+        """Remove all hooks, and release the store. Not collective."""
+        if self.active:
+            self.tensors.hide(agree=False)
+        if self.masks is not None:
+            self.masks.close()
         active, self.active = self.active, False
-        if active and self.leader.background is not None:
-            with contextlib.suppress(OSError, asyncio.TimeoutError):
-                self.leader.background.run(asyncio.wait_for(self.site.leave(), GOODBYE_SECONDS))
+        store, self._store = self._store, None
+        if active and self.leader.leads:  # after a signal or an error
+            self._say_goodbye(self.site.leave())
+        if store is not None:  # a host would wait for this machine
+            self._say_goodbye(store.close())
+        self.leader.close(failed)
+
+    def _say_goodbye(self, goodbye: Coroutine[Any, Any, None]) -> None:
+        """Run a last request on rank 0, if the store answers soon."""
+        assert self.leader.background is not None
+        with contextlib.suppress(OSError, asyncio.TimeoutError):
+            self.leader.background.run(asyncio.wait_for(goodbye, GOODBYE_SECONDS))
 
 
-def _count(module: LightningModule, batch: Any) -> Tensor | float:
+def count_of(module: nn.Module, batch: Any) -> Tensor | float:
     """Return what a batch adds to the site's weight: the module's ``loss_count``, such as tokens, or its samples."""
     own = getattr(module, "loss_count", None)
     if own is not None:
         count = own(batch)
         return count.detach().float() if isinstance(count, Tensor) else float(count)
-    return float(_length(batch) or 1)
+    return float(length_of(batch) or 1)
 
 
-def _learning_rates(trainer: Trainer) -> list[float]:
+def _learning_rates(optimizers: list[Optimizer]) -> list[float]:
     """Return the distinct learning rates of the optimizers, before any schedule; all sites should have the same."""
-    rates = (group.get("initial_lr", group.get("lr")) for o in trainer.optimizers for group in o.param_groups)
+    rates = (group.get("initial_lr", group.get("lr")) for o in optimizers for group in o.param_groups)
     return sorted({float(f"{float(rate):.6g}") for rate in rates if rate is not None})
 
 
-def _length(batch: Any) -> int:
+def length_of(batch: Any) -> int:
     """Return the first dimension of the first tensor in a batch, or the length of a list of texts; 0 if there is none."""
     if isinstance(batch, Tensor):
         return len(batch) if batch.dim() else 0
     if isinstance(batch, list | tuple):
-        return len(batch) if batch and isinstance(batch[0], str) else next(filter(None, map(_length, batch)), 0)
+        return len(batch) if batch and isinstance(batch[0], str) else next(filter(None, map(length_of, batch)), 0)
     if isinstance(batch, Mapping):
-        return next(filter(None, map(_length, batch.values())), 0)
-    return _length(vars(batch)) if dataclasses.is_dataclass(batch) else 0
+        return next(filter(None, map(length_of, batch.values())), 0)
+    return length_of(vars(batch)) if dataclasses.is_dataclass(batch) else 0

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
-import socket
 import tempfile
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
@@ -15,7 +13,6 @@ from typing import Any, Literal, TypeVar
 import torch
 
 from lightning_dopt import plans
-from lightning_dopt._earlier import defaults
 from lightning_dopt._utils.checks import check_choice, check_duration
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
@@ -34,24 +31,21 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.resume import ExactResume
 from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 from lightning_dopt.strategies.sharded import ShardedStrategy
+from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.strategies.sites.callback import RoundsCallback
 from lightning_dopt.strategies.sites.leader import Leader, StoppedError
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.rounds import SiteRounds
-from lightning_dopt.strategies.sites.runtime import joining
 from lightning_dopt.strategies.sites.runtime.layout import check_plan
 from lightning_dopt.strategies.sites.runtime.log import SECRET
 from lightning_dopt.strategies.sites.runtime.options import OWNER, Averaging, Options
-from lightning_dopt.strategies.sites.runtime.stores import check_url, open_store
 
 T = TypeVar("T")
-
-STORE, SITE = "DOPT_STORE", "DOPT_SITE"
-"""The variables with the default address and name of a site."""
 
 
 class SiteResume(ExactResume):
@@ -85,6 +79,8 @@ class SiteResume(ExactResume):
 class AtSite(BaseStrategy):
     """The rounds between sites, on top of the strategy that trains within one. See :class:`SiteStrategy`."""
 
+    _joins_hosted_runs = True
+
     def __init__(
         self,
         url: str | Path | None = None,
@@ -110,21 +106,24 @@ class AtSite(BaseStrategy):
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
     ) -> None:
-        self.url = check_url(url if url is not None else os.environ.get(STORE), OWNER)
+        self.url = hosted.store_url(OWNER, url)
         given = plans.slow_link() if plan is None else plan
         self.between: Plan = as_part(OWNER, "plan", given, Plan, plans.published())
         """The plan between the sites."""
         check_plan(self.between)
         self.inside = check_choice(OWNER, "inside", inside, ("ddp", "sharded"))
         seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
-        name = name if name is not None else os.environ.get(SITE) or _host_name()
-        self.site_options = Options(name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds)
+        name = name if name is not None else hosted.site_name()
+        self.site_options = Options(
+            name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds, folder=hosted.folder()
+        )
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
         """The number that the run has given this site's name, from the hooks ``prepare_data`` and ``setup`` on."""
         self.began_earlier = False
         """Whether the run began with the ``slow_link`` of 0.1.0, which it keeps."""
         self._rounds: SiteRounds | None = None
+        self._callback: RoundsCallback | None = None
         self._undo_watch: Callable[[], None] | None = None
         self._trial: tempfile.TemporaryDirectory[str] | None = None
         of_lightning = {
@@ -156,34 +155,23 @@ class AtSite(BaseStrategy):
                 raise ValueError(
                     f"{type(callback).__name__}: its trials would train the run of all sites; tune with strategy='auto'"
                 )
-        leader, entries = Leader(self.timeout, self._is_signaled), []
-        self._rounds = rounds = SiteRounds(trainer, self.between, leader, self._run)
-
-        async def enter() -> tuple[int, bool]:
-            options = replace(self.site_options, secret=os.environ.get(SECRET))
-            url = self.url
-            if trainer.fast_dev_run:
-                self._trial = tempfile.TemporaryDirectory()
-                url, options = self._trial.name, Options(options.name, shares=options.shares)
-                rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
-            store = open_store(url, self.store_options)
-            entries.append(await joining.enter(store, options, self.between, rank_zero_warn, say=rank_zero_info))
-            return entries[0].number, entries[0].began_earlier
-
-        self.site_number, self.began_earlier = self._run(enter)
-        if self.began_earlier:
-            rounds.plan = defaults.of_format(3, self.between)
-            if self.is_global_zero:
-                defaults.say_continues(rounds.plan, self.between)
-        rounds.entry = entries[0] if entries else None
-        rounds.loaders = SiteLoaders(self.site_number, self.site_options.shares)
+        loop, leader = TrainerLoop(trainer), Leader(self.timeout, self._is_signaled)
+        self._rounds = rounds = SiteRounds(loop, self.between, leader, self._run)
+        self._callback = RoundsCallback(rounds, loop)
+        url, options = self.url, replace(self.site_options, secret=os.environ.get(SECRET))
+        if trainer.fast_dev_run:
+            self._trial = tempfile.TemporaryDirectory()
+            url, options = self._trial.name, Options(options.name, shares=options.shares)
+            rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
+        self.began_earlier = rounds.enter(url, options, self.store_options)
+        self.site_number = rounds.loaders.number
         self._undo_watch = rounds.loaders.watch(trainer)
 
     def setup(self, trainer: Any) -> None:
         """Let the rounds come before all callbacks, so that these see their result."""
         super().setup(trainer)
-        if self._rounds is not None:
-            trainer.callbacks.insert(0, self._rounds)
+        if self._callback is not None:
+            trainer.callbacks.insert(0, self._callback)
 
     def process_dataloader(self, dataloader: object) -> object:
         """Give a training loader this site's order or share."""
@@ -196,7 +184,7 @@ class AtSite(BaseStrategy):
         super()._start_training()
         assert self._rounds is not None
         saved, self._resume.loaded = self._resume.loaded, None
-        self._rounds.join(saved, self._resume.reseed)
+        self._rounds.join(saved, self._resume.reseed, self.ledger)
 
     def _warn_at_start(self) -> None:
         counted = self._trainer.lightning_module.automatic_optimization
@@ -269,14 +257,10 @@ class AtSite(BaseStrategy):
     def teardown(self) -> None:
         """Say goodbye if training was interrupted, and release the store."""
         rounds, self._rounds = self._rounds, None
+        callback, self._callback = self._callback, None
         if rounds is not None:
-            if rounds.active:
-                rounds.tensors.hide(agree=False)
-            if rounds.masks is not None:
-                rounds.masks.close()
-            rounds.leave()
-            rounds.leader.close(self.interrupted)
-            self._trainer.callbacks[:] = [c for c in self._trainer.callbacks if c is not rounds]
+            rounds.close(self.interrupted)
+            self._trainer.callbacks[:] = [c for c in self._trainer.callbacks if c is not callback]
         undo, self._undo_watch = self._undo_watch, None
         if undo is not None:
             undo()
@@ -294,6 +278,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         strategy = SiteStrategy("s3://bucket/run", plans.diloco(100, outer_momentum=0.5, codec=Int8()))
         Trainer(devices=8, strategy=strategy, max_steps=100_000).fit(model, data)
 
+    ``dopt host`` and ``dopt join`` create this strategy for ``slow_link``, with the host as the store.
+
     A site is an ordinary Lightning job. The first one creates the run; others join and leave at any time, with any number of ranks
     and any speed. ``max_steps`` and ``global_step`` count the steps of the run, so a site that joins or is slow skips some.
     Validation, checkpoints and the result of ``fit`` are the run's model after the last round. A site's weight follows its samples,
@@ -305,7 +291,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     Args:
         url: A folder, or ``s3://``, ``gs://`` or ``az://`` with a bucket and a path; ``None`` reads ``DOPT_STORE``.
         plan: What sites exchange: changes of the parameters over ``Complete()``, with one period, such as ``plans.diloco()``,
-            ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link()``.
+            ``streaming_diloco``, ``sparseloco``, ``muloco`` or ``isoloco``. ``None`` means ``plans.slow_link()``, whose rounds
+            fit the link by themselves.
         inside: How the ranks of this site train: ``"ddp"`` averages gradients in every step, ``"sharded"`` is FSDP2.
         name: Name of this site, unique among the running ones; ``None`` reads ``DOPT_SITE``, or takes the host's name.
         min_sites: Sites that must have offered before this one closes a round; those that have ended count too.
@@ -316,7 +303,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         closer: The site that decides all rounds, for stores that cannot create an object only if it is absent.
         averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: each averages some pieces for the others, so that
             its traffic does not grow with the number of sites. ``"auto"`` takes the faster.
-        pace: Whether a slow site skips steps, so that rounds do not wait for it.
+        pace: Whether a slow site skips steps, so that rounds do not wait for it, and a site that is cut off trains alone.
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.
         sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.
@@ -333,14 +320,11 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         ValueError: an option or a plan that cannot work; before training, a run with another secret, plan or model.
     """
 
-    def __new__(cls, *args: Any, **options: Any) -> Any:
+    @classmethod
+    def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`ShardedSiteStrategy` for ``inside="sharded"``, which needs another base class in Lightning."""
-        made = super().__new__(cls, *args, **options)
-        return (
-            ShardedSiteStrategy(*args, **options)
-            if cls is SiteStrategy and options.get("inside") == "sharded"
-            else made
-        )
+        is_sharded = cls is SiteStrategy and options.get("inside") == "sharded"
+        return ShardedSiteStrategy(*args, **options) if is_sharded else None
 
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         if self.inside == "sharded":
@@ -388,7 +372,3 @@ class ShardedSiteStrategy(AtSite, ShardedStrategy):
                 f"{OWNER}(sharding={sharding!r}): the ranks of a site must read different batches; leave split out"
             )
         return sharding
-
-
-def _host_name() -> str:
-    return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).lstrip("._-")[:80] or "site"

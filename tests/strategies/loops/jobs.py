@@ -112,3 +112,33 @@ def collectives():
         for name in filter(lambda name: hasattr(dist, name), names):
             stack.enter_context(mock.patch.object(dist, name, counted(name, getattr(dist, name))))
         yield calls
+
+
+@contextmanager
+def said():
+    """Collect the texts of warnings. The list is filled when the block ends."""
+    lines = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield lines
+    lines += [str(each.message) for each in caught]
+
+
+class Model(Regressor):
+    """With the names of a :class:`Regressor`, for loops that call the model."""
+
+    def forward(self, x):
+        return self.net(x)
+
+
+def at_site(folder, name="a", **options):
+    """The options of a machine that waits for all others, and skips no step."""
+    return {"url": folder, "site_options": {"name": name, "pace": False, "grace": 600.0} | options}
+
+
+def half_as_fast(monkeypatch):
+    """Let a site find that another one takes two steps for each of its own."""
+    monkeypatch.setattr(
+        "lightning_dopt.strategies.sites.runtime.closing.fastest",
+        lambda offers: max(offer.step_seconds for offer in offers) / 2,
+    )

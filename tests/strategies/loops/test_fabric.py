@@ -45,11 +45,12 @@ def train(job, rank, fabric=None, load=None, save=None, last=None):
         optimizer.step()
         optimizer.zero_grad()
         state["step"] += 1
+    mean = None
     if save:
         fabric.save(save, state)
         fabric.save(f"{save}.weights", {"model": model})
-    with fabric.strategy.run.mean_model():
-        mean = flat(model)
+        with fabric.strategy.run.mean_model():
+            mean = flat(model)
     fabric.strategy.run.finish()
     return flat(model), mean
 
@@ -116,7 +117,7 @@ for step in range(9):
 fabric.save("last.ckpt", {"model": model, "optimizer": optimizer})
 warnings.simplefilter("always")
 warnings.showwarning = lambda message, *_: print(message)
-fabric.strategy._at_exit()  # forks do not call it
+fabric.strategy.run._at_exit()  # forks do not call it
 """
 
 

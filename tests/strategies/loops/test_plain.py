@@ -306,10 +306,8 @@ def test_unsuitable_arguments_are_refused():
     with pytest.raises(ValueError, match="SyncBatchNorm communicates"):
         dopt.attach(nn.Sequential(model, nn.SyncBatchNorm(1)), optimizer)
     with pytest.raises(ValueError, match="parameters that the model lacks"):
-        dopt.attach(model[0], optimizer)
+        dopt.attach(copy.deepcopy(model), optimizer)
     with pytest.raises(ValueError, match="did you mean 'slow_link'"):
         dopt.attach(model, optimizer, "slow_lnk")
-    with pytest.raises(ValueError, match="a shared bucket needs Lightning's Trainer"):
-        dopt.attach(model, optimizer, "file:///runs/a")
     with pytest.raises(ValueError, match="evaluate='anchor'"):
         dopt.attach(model, optimizer, "gossip", evaluate="anchor")

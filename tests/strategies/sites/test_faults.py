@@ -11,6 +11,7 @@ import pytest
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.strategies.sites.runtime.client import now
 from lightning_dopt.strategies.sites.runtime.log import ForkError
 from tests.support.full import FULL
 from tests.support.virtual_sites import FaultyStore, Run, start, until_killed
@@ -74,6 +75,54 @@ def schedule(seed):
 def test_never_two_histories():
     runs = [(run.starts, len(run.records)) for run in map(schedule, range(SEEDS))]
     assert sum(starts - 3 for starts, _ in runs) > SEEDS  # sites have died
+
+
+class Separates(FaultyStore):
+    """Answers nothing in some periods, each longer than a site waits before it trains alone."""
+
+    periods = ()
+
+    async def _request(self, work, writes=False):
+        while any(first <= now() < last for first, last in self.periods):
+            await asyncio.sleep(1.0)
+        return await super()._request(work, writes)
+
+
+def separated(seed, slower=(1, 1, 1)):
+    """Run three sites that die, and are cut off for long, alone or together; return the run."""
+    draw = random.Random(seed)
+    run = Run(draw.choice([*PLANS[:2], plans.slow_link(), plans.slow_link()]), 120, {}, small, move, 8)
+    common = [(first := draw.uniform(10, 80), first + draw.uniform(20, 60))] if seed % 2 else []
+
+    async def restarted(k):
+        await asyncio.sleep(draw.uniform(0, 3))
+        periods = [*common, (first := draw.uniform(5, 100), first + draw.uniform(20, 80))]
+        while True:
+            store = Separates(run.bucket, draw.random(), 0.01, 0.0003)
+            store.periods = periods
+            if site := await until_killed(run.site(k, store, slower[k] * draw.uniform(0.5, 1.5)), store.died.wait()):
+                return site
+
+    async def story():
+        return await asyncio.wait_for(asyncio.gather(*map(restarted, range(3))), 20_000)
+
+    sites = run_virtually(story())
+    assert all(site.head.reached == run.steps for site in sites), seed
+    assert all(len(states) == 1 for states in run.seen.values()), f"seed {seed}: two histories"
+    assert not any(site.history.reloads for site in sites), seed
+    return run
+
+
+@pytest.mark.timeout(3000)
+def test_never_two_histories_after_long_separations():
+    runs = list(map(separated, range(SEEDS // 2)))
+    assert sum("returned" in record for run in runs for record in run.records) > SEEDS // 4
+
+
+@pytest.mark.timeout(3000)
+def test_never_two_histories_with_slow_sites_that_offer_ahead():
+    runs = [separated(seed, slower=(1, 3, 8)) for seed in range(SEEDS // 2)]
+    assert any(offer.get("stretch", 1.0) > 1.0 for run in runs for record in run.records for offer in record["offers"])
 
 
 def lying(seed):

@@ -51,7 +51,8 @@ def simulated(plan, n, steps, tensors=start, optimizer=torch.optim.SGD):
         for name, tensor in replica.items():
             tensor.grad = gradient(rank, name, tensor.detach(), step)
 
-    gathered = dopt.Plan([dopt.Sync(**sync.arguments() | {"transport": "all_gather"}) for sync in plan])
+    syncs = [dopt.Sync(**sync.arguments() | {"transport": "all_gather"}) for sync in plan]
+    gathered = dopt.Plan(syncs, fit_link=plan.fit_link)
     simulation = dopt.Simulation(gathered, n, lambda _: tensors(), backward, lambda ps: optimizer(ps, lr=0.1))
     engine = simulation.run(steps).engines[0]
     return {f.name: f.of(lane.anchor) for runner in engine.runners for lane in runner.lanes for f in lane.lane.fields}

@@ -1,10 +1,14 @@
-"""Real stores: a folder, and S3 on a SeaweedFS server. ``gs://`` and ``az://`` are only opened, without a connection."""
+"""Real stores: a folder, a host, and S3 on a SeaweedFS server. ``gs://`` and ``az://`` are only opened, without a connection."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
+import subprocess
+import sys
+import time
 import uuid
 
 import pytest
@@ -14,11 +18,13 @@ from safetensors.torch import load_file
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.cli import main
-from lightning_dopt.strategies.sites.runtime import joining
+from lightning_dopt.strategies.sites.runtime import joining, stores
 from lightning_dopt.strategies.sites.runtime.client import Client
+from lightning_dopt.strategies.sites.runtime.host.invitation import VARIABLE
 from lightning_dopt.strategies.sites.runtime.options import Options
 from lightning_dopt.strategies.sites.runtime.stores import BucketStore, RefusedError, open_store
-from tests.support import s3
+from tests.support import hosts, s3
+from tests.support.clock import real_time
 from tests.support.full import FULL
 from tests.support.real_sites import chaos, in_fork, in_forks
 from tests.support.trainer_tools import Regressor, regression, trainer
@@ -33,10 +39,20 @@ def bucket(tmp_path_factory):
         yield s3.options(port)
 
 
-@pytest.fixture(params=["folder", "s3"])
+@pytest.fixture
+def host_url(tmp_path, monkeypatch):
+    process = hosts.HostProcess(tmp_path / "host")
+    monkeypatch.setenv(VARIABLE, process.invitation.word)
+    yield process.invitation.url
+    process.kill()
+
+
+@pytest.fixture(params=["folder", "s3", "host"])
 def place(request, tmp_path):
     if request.param == "folder":
         return str(tmp_path / "run"), None
+    if request.param == "host":
+        return request.getfixturevalue("host_url"), None
     return f"s3://{s3.BUCKET}/{uuid.uuid4().hex}/run", request.getfixturevalue("bucket")
 
 
@@ -108,6 +124,90 @@ def test_wrong_keys_are_refused_in_one_line(bucket):
         return str(raised.value)
 
     assert "\n" not in in_fork(enter)
+
+
+TRAINS = """
+from tests.support.trainer_tools import Regressor, regression, trainer
+trainer("slow_link", 1, max_steps=12).fit(Regressor(), regression())
+"""
+
+
+@pytest.mark.slow
+def test_dopt_join_trains_at_a_bucket_and_its_folder_leads_there(bucket, tmp_path):
+    url, folder = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}", str(tmp_path / "machine")
+
+    def said(*words):
+        command = [sys.executable, "-m", "lightning_dopt_command", *words]
+        variables = os.environ | s3.environment(bucket)
+        return subprocess.run(command, env=variables, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    said("join", url, "--dir", folder, "--", sys.executable, "-c", TRAINS)
+    status = said("status", folder)
+    assert status.startswith(url)
+    assert "step 12 of 12" in status
+
+
+def behind_a_relay(bucket, use, **options):
+    """Return ``use(store, relay)`` for a new path in the bucket."""
+
+    async def run():
+        async with hosts.Relay(int(bucket["endpoint"].rpartition(":")[2])) as relay:
+            given = bucket | options | {"endpoint": f"http://{relay.address}"}
+            return await use(open_store(f"s3://{s3.BUCKET}/{uuid.uuid4().hex}", given), relay)
+
+    return in_fork(run)
+
+
+@real_time
+def test_a_slow_bucket_outlasts_every_timeout(bucket, monkeypatch):
+    monkeypatch.setattr(stores, "STALL", 1.0)
+    monkeypatch.setattr(stores, "SLOW_UPLOAD", 1e9)
+    content = os.urandom(1 << 20)
+
+    async def use(store, relay):
+        relay.pause = 0.04
+        with pytest.raises(OSError, match="the next try gets twice the time"):
+            await store.put("a", content)
+        await hosts.retried(store.put, "a", content)
+        assert await store.create("b", content)  # at the first try
+        began = time.monotonic()
+        assert await store.get("a") == content
+        assert time.monotonic() - began > 2 * stores.STALL
+
+    behind_a_relay(bucket, use)
+
+
+@pytest.mark.parametrize("request_", ["get", "keys", "delete", "put", "create"])
+def test_a_request_to_a_bucket_ends_when_it_stalls_and_can_be_repeated(bucket, monkeypatch, request_):
+    monkeypatch.setattr(stores, "STALL", 1.0)
+    monkeypatch.setattr(stores, "SLOW_UPLOAD", 1e9)
+    content = os.urandom(1 << 20)
+    arguments = {"get": ["a"], "keys": ["b"], "delete": [["a"]], "put": ["b", content], "create": ["b", content]}
+
+    async def use(store, relay):
+        await hosts.retried(open_store(store.url, bucket).put, "a", content)
+        if request_ in ("keys", "delete"):
+            relay.go_down()
+        else:
+            relay.silent_after = len(content) // 2
+        with pytest.raises(OSError, match=r"(?i)no answer|error"):
+            await getattr(store, request_)(*arguments[request_])
+        await hosts.until(lambda: not relay.open)  # the client has closed the stalled connection
+        relay.is_down, relay.silent_after = False, math.inf
+        return await hosts.retried(getattr(store, request_), *arguments[request_])
+
+    expected = {"get": content, "keys": [], "create": True}
+    assert behind_a_relay(bucket, use) == expected.get(request_)
+
+
+def test_a_timeout_in_the_options_is_the_only_limit_of_an_upload(bucket, monkeypatch):
+    monkeypatch.setattr(stores, "SLOW_UPLOAD", 1e15)
+
+    async def use(store, _):
+        monkeypatch.setattr(stores, "STALL", 0.0)
+        return await store.create("a", bytes(1 << 20))
+
+    assert behind_a_relay(bucket, use, timeout="1h")
 
 
 @pytest.mark.parametrize(

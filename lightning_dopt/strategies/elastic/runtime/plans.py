@@ -13,7 +13,7 @@ from lightning_dopt.schedules import Every
 from lightning_dopt.topology import Complete
 
 
-def check_elastic(plan: Plan, owner: str, *, robust: bool = False) -> None:
+def check_elastic(plan: Plan, owner: str, *, robust: bool = False, back_to_back: bool = False) -> None:
     """Check that workers can miss rounds of a plan, leave and join.
 
     Between rounds, workers may share only anchors and outer optimizer states, which are equal on all workers. So a
@@ -23,6 +23,7 @@ def check_elastic(plan: Plan, owner: str, *, robust: bool = False) -> None:
         plan: The plan.
         owner: Name of the class with this option, for errors.
         robust: Whether rules such as ``Median()`` are allowed, because each worker sees all messages.
+        back_to_back: Whether a message may be applied at the very step at which the next one is sent.
 
     Raises:
         ValueError: the plan does not support elastic training; the message names an alternative.
@@ -49,7 +50,7 @@ def check_elastic(plan: Plan, owner: str, *, robust: bool = False) -> None:
             f"{owner}(plan=...): syncs with delays {sorted(delays)} are not applied together; use one delay"
         )
     late = max(delays)
-    if late >= gap:
+    if late > gap or (late == gap and not back_to_back):
         raise ValueError(
             f"{owner}(plan=...): a message with a delay of {late} steps is still pending when the next is sent, {gap} steps later, "
             "but members may change then; use a shorter delay (overlap), a longer period or fewer fragments"

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import socket
+import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Protocol
+from urllib.parse import urlsplit
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.patch import default_environment
+from lightning_dopt.comm import groups, interface
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.process_group import ProcessGroupWorld
+from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.comm.world import SyncError, World
+
+from .outages import Outages
 
 LABEL = "members"
 """Label of messages about the members of a round, in counters and errors."""
@@ -51,7 +58,8 @@ class Members(Protocol):
 class TorchftMembers:
     """Members found by torchft: one lighthouse, a manager per worker, and a gloo group that is recreated when members change.
 
-    Creating it registers this worker with the lighthouse. From then on others may wait for it.
+    Creating it registers this worker with the lighthouse. From then on others may wait for it. If the worker finds no
+    round after an outage, its process ends; see :class:`Outages`.
 
     Args:
         worker: Number of this worker, for logs.
@@ -60,7 +68,8 @@ class TorchftMembers:
         timeout: How long to wait for others each time.
         state: Returns the state for members that are behind.
         load: Loads such a state.
-        host: Name under which others reach this machine; ``None`` means its host name.
+        host: Name under which others reach this machine; ``None`` means its host name, or its address if that name stands
+            for a loopback address.
 
     Raises:
         ImportError: torchft is not installed.
@@ -80,8 +89,9 @@ class TorchftMembers:
         with default_environment(RUST_LOG="error"):  # read when torchft is imported; its default log is verbose
             from torchft import Manager, ProcessGroupGloo
 
-        self.lighthouse, self.timeout = lighthouse, timeout
-        name = host or socket.gethostname()
+        self.worker, self.lighthouse, self.timeout = worker, lighthouse, timeout
+        address = urlsplit(lighthouse if "://" in lighthouse else f"http://{lighthouse}")
+        name = _own_name(host, address.hostname or "")
         self._store = dist.TCPStore(name, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
         self._group = ProcessGroupGloo(timeout=timeout)
         try:
@@ -101,10 +111,29 @@ class TorchftMembers:
                 lighthouse_addr=lighthouse,
                 replica_id=f"worker{worker}",
                 hostname=name,
+                checkpoint_transport=_transport(name, timeout),
             )
         except RuntimeError as error:
             raise self._no_quorum(error) from error
         self.rank, self.size = 0, 1
+        self._closed = threading.Event()
+        self._outages = Outages(worker, (address.hostname or "", address.port or 80), self._fail_round)
+        self._outages.start(self._closed)
+        Reminder(self._long_wait, self._describe_wait, FIRST, usual=True).start(self._closed)
+
+    def _fail_round(self) -> None:
+        """After an outage, let the round in progress fail, so that no member waits for it until the timeout."""
+        with suppress(AssertionError):  # torchft has no group before the first quorum, and after a failed round
+            groups.disconnect(self._group.parent)
+
+    def _long_wait(self) -> float | None:
+        """Return the start of the wait for a quorum, unless the start of the run or an outage explains it."""
+        if self._outages.cut_off or not self._manager.current_step():
+            return None
+        return self._outages.asked
+
+    def _describe_wait(self, _: float, seconds: float) -> str:
+        return f"worker {self.worker} has waited {seconds:.0f} s for a round with the others at {self.lighthouse}"
 
     def _no_quorum(self, error: Exception) -> SyncError:
         first = (str(error).splitlines() or [type(error).__name__])[0]
@@ -115,7 +144,8 @@ class TorchftMembers:
     def form_quorum(self) -> bool:
         """See :class:`Members`."""
         try:
-            self._manager.start_quorum()
+            with self._outages.asking():
+                self._manager.start_quorum()
         except (RuntimeError, TimeoutError) as error:
             raise self._no_quorum(error) from error
         rank = self._manager.participating_rank()
@@ -141,7 +171,32 @@ class TorchftMembers:
 
     def close(self) -> None:
         """See :class:`Members`."""
+        self._closed.set()
         self._manager.shutdown(wait=False)
+
+
+def _own_name(host: str | None, lighthouse: str) -> str:
+    """Return the name under which other workers reach this one, and let gloo use its interface."""
+    target = interface.resolve(host or lighthouse)
+    if target is not None:
+        interface.choose(target)
+    if host:
+        return host
+    if target is not None and interface.resolve(socket.gethostname()) is None:
+        return interface.advertised() or socket.gethostname()
+    return socket.gethostname()
+
+
+def _transport(name: str, timeout: timedelta) -> Any:
+    """Return torchft's server for the state of a member, under ``name``. By itself it gives out the host name."""
+    from torchft.checkpointing import HTTPTransport
+
+    class Named(HTTPTransport):
+        def address(self) -> str:
+            usual = urlsplit(super().address())
+            return usual._replace(netloc=f"[{name}]:{usual.port}" if ":" in name else f"{name}:{usual.port}").geturl()
+
+    return Named(timeout=timeout, num_chunks=0)
 
 
 class ElasticWorld(ProcessGroupWorld):

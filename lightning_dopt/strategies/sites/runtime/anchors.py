@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import shutil
 import tempfile
@@ -15,15 +16,18 @@ from torch import Tensor
 
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.outer.shaping import Shaping, is_vocabulary
+from lightning_dopt.plan import Sync
 
 from . import pretrained, trees
 from .client import DamagedError
-from .layout import Fragment, Piece
-from .log import Offer, Record
+from .layout import Fragment, Piece, Round
+from .log import Offer
 from .pretrained import Lookup
 
 FINGERPRINT = 256
 """Values of a fragment that sites compare."""
+QUARTER_FINGERPRINT = 32
+"""The same if the rounds fit the link. They are frequent, and their records stay for ever."""
 TOLERANCE = 1e-4
 """Relative distance of fingerprints above which a site reloads. Unlike hardware differs by about 1e-7."""
 IN_MEMORY = 1 << 24
@@ -36,17 +40,26 @@ class Anchor:
     Args:
         fragment: The layout of the fragment.
         values: The first values of the anchor; they are not copied.
+        sends: Whether its changes are encoded, and so need error feedback.
     """
 
-    def __init__(self, fragment: Fragment, values: Tensor) -> None:
+    def __init__(self, fragment: Fragment, values: Tensor, sends: bool = True) -> None:
         self.fragment, self.values = fragment, values
         self._views = [field.of(values) for field in fragment.fields]
         self._reset_optimizer()
-        self._memory = as_compressor(fragment.sync.codec)[1]
+        self._memory = as_compressor(fragment.sync.codec)[1] if sends else None
         self.residuals = self._memory.state(values) if self._memory is not None else {}
-        count = 0 if fragment.buffers else min(FINGERPRINT, fragment.numel)
+        wanted = FINGERPRINT if fragment.slot is None else QUARTER_FINGERPRINT
+        count = 0 if fragment.buffers else min(wanted, fragment.numel)
         generator = torch.Generator().manual_seed(0)  # all sites compare the same places
         self._places = torch.randint(max(fragment.numel, 1), (count,), generator=generator, device="cpu")
+
+    def copy(self) -> Anchor:
+        """Return a copy with the state of the outer optimizer, for a site that goes on alone."""
+        other = Anchor(self.fragment, self.values.clone(), sends=False)
+        if self.optimizer is not None and other.optimizer is not None:
+            other.optimizer.load_state_dict(copy.deepcopy(self.optimizer.state_dict()))
+        return other
 
     def _reset_optimizer(self) -> None:
         outer = self.fragment.sync.outer
@@ -89,18 +102,13 @@ class Anchor:
         """Return whether all that would be sent is finite."""
         return all(math.isfinite(float(self.signal(piece, live, written).sum())) for piece in self.fragment.pieces)
 
-    def encode(self, live: Tensor, offer: Offer, site: int) -> tuple[dict[int, Tensor], float]:
+    def encode(self, live: Tensor, offer: Offer, due: Round, site: int) -> tuple[dict[int, Tensor], float]:
         """Return the messages of an offer by piece, and the squared norm of what they decode to. Updates error feedback."""
         messages, square = {}, 0.0
-        memory = None if offer.written else self._memory
-        is_tail = offer.reached < offer.step  # the last change of a run is averaged as it is
-        shaping = Shaping(levelled=0.0)
-        if not (offer.written or is_tail):  # the options of the optimizer stay in memory when its state is offloaded
-            shaping = self.fragment.sync.shaping(self._optimizer, self.fragment.inner)
-        shaped = self._shaped(live, shaping) if shaping.by_tensor else None
-        for piece in (piece.of(offer) for piece in self.fragment.pieces):
-            values = self.signal(piece, live, offer.written) if shaped is None else next(shaped)
-            values = values if shaping.factor == 1.0 else values.mul_(shaping.factor)
+        sync = self.fragment.sync_in(due.period, offer.signs)
+        memory = None if offer.written else as_compressor(sync.codec)[1]
+        for whole, values in self._changes(live, sync, offer.reached < offer.step, offer.written):
+            piece = whole.of(offer)
             state = {name: residual[piece.start : piece.stop] for name, residual in self.residuals.items()}
             if memory is not None:
                 values = memory.load(values, state)
@@ -114,6 +122,15 @@ class Anchor:
             piece.release()
         return messages, square
 
+    def _changes(self, live: Tensor, sync: Sync, is_tail: bool, written: bool) -> Iterator[tuple[Piece, Tensor]]:
+        """Yield each piece with what is sent of it. The last change of a run is averaged as it is, without shaping."""
+        shaping = Shaping(levelled=0.0)
+        if not (written or is_tail):  # the options of the optimizer stay in memory when its state is offloaded
+            shaping = sync.shaping(self._optimizer, self.fragment.inner)
+        shaped = self._shaped(live, shaping) if shaping.by_tensor else None
+        for piece in self.fragment.pieces:
+            yield piece, _scaled(self.signal(piece, live, written) if shaped is None else next(shaped), shaping.factor)
+
     def _shaped(self, live: Tensor, shaping: Shaping) -> Iterator[Tensor]:
         """Yield the change piece by piece, shaped but for the common factor. Only one tensor at a time is held."""
         fields, ready = iter(self.fragment.fields), live.new_empty(0)
@@ -121,38 +138,54 @@ class Anchor:
             parts, missing = [ready], piece.stop - piece.start - len(ready)
             while missing > 0:
                 field = next(fields)
-                change = field.of(self.values) - field.of(live)
-                vocabularies = [field.name] if is_vocabulary(field.shape) else []
-                shaping.apply({field.name: change}, self.fragment.masked, vocabularies)
+                change = self._shape(field.name, field.of(self.values) - field.of(live), shaping)
                 parts.append(change.flatten())
                 missing -= field.numel
             cut = len(parts[-1]) + missing
             ready = parts[-1][cut:]
             yield torch.cat([*parts[:-1], parts[-1][:cut]])
 
+    def _shape(self, name: str, change: Tensor, shaping: Shaping) -> Tensor:
+        """Shape the change of a tensor on the training device, or on the host if that has no room."""
+        vocabularies = [name] if is_vocabulary(change.shape) else []
+        if self.fragment.device != change.device:
+            with suppress(torch.cuda.OutOfMemoryError):
+                on_device = change.to(self.fragment.device)
+                shaping.apply({name: on_device}, self.fragment.masked, vocabularies)
+                return on_device.cpu()
+        shaping.apply({name: change}, self.fragment.masked, vocabularies)
+        return change
+
     def forget(self) -> None:
         """Clear error feedback, after the change that it belongs to was left out."""
         for residual in self.residuals.values():
             residual.zero_()
 
-    def step(self, direction: Tensor, record: Record) -> None:
-        """Take the outer step with the combined messages of a round."""
+    def step_alone(self, live: Tensor, due: Round, is_tail: bool, written: bool) -> None:
+        """Take the outer step of a round that has only this site's change, which is not compressed."""
+        direction = torch.empty_like(self.values)
+        for piece, values in self._changes(live, self.fragment.sync_in(due.period, False), is_tail, written):
+            direction[piece.start : piece.stop] = values
+        self.step(direction, is_tail, written)
+
+    def step(self, direction: Tensor, is_tail: bool, written: bool, replicas: int = 1) -> None:
+        """Take the outer step with the combined messages of a round; see :class:`~.log.Record` for the rest."""
         if self.fragment.buffers:  # constants stay exact, although weights of thirds are rounded
             stays = direction.isclose(self.values, 4 * torch.finfo(direction.dtype).eps, 0.0)
             self.values.copy_(self.values.where(stays | ~(self.values + direction).isfinite(), direction))
             return
-        if record.is_written:
+        if written:
             self.values.copy_(direction)
             self.forget()
             self._reset_optimizer()
             return
         outer = self.fragment.sync.outer
-        if outer is None or self.optimizer is None or record.is_tail:
+        if outer is None or self.optimizer is None or is_tail:
             self.values.sub_(direction)
             return
         for view, field in zip(self._views, self.fragment.fields, strict=True):
             view.grad = field.of(direction)
-        outer.begin_step(self.optimizer, 1)
+        outer.begin_step(self.optimizer, replicas)
         self.optimizer.step()
         self.optimizer.zero_grad()
 
@@ -188,6 +221,33 @@ class Anchor:
             views[name].copy_(pretrained.resolve(name, stored, (views.get, lookup)))
         if self.optimizer is not None:
             self.optimizer.load_state_dict(state["optimizer"])
+
+    def average_with(self, file: IO[bytes], share: float) -> None:
+        """Move anchor and outer state by ``share`` towards those in a file with the result of :meth:`shared`."""
+        state = trees.read(file)
+        _lerp(self.values, state.pop("anchor"), share)
+        if self.optimizer is None:
+            return
+        # Counts of steps, and state that only one side has, are those of the side that weighs more.
+        larger, smaller, weight = self.optimizer.state_dict(), state["optimizer"], share
+        if share > 0.5:
+            larger, smaller, weight = smaller, larger, 1.0 - share
+        for index, entries in larger["state"].items():
+            others = smaller["state"].get(index, {})
+            for name, value in entries.items():
+                if name != "step" and isinstance(value, Tensor) and isinstance(others.get(name), Tensor):
+                    _lerp(value, others[name], weight)
+        self.optimizer.load_state_dict(larger)
+
+
+def _scaled(values: Tensor, factor: float) -> Tensor:
+    return values if factor == 1.0 else values.mul_(factor)
+
+
+def _lerp(values: Tensor, other: Tensor, weight: float) -> None:
+    """Move floats towards others in place. Infinities that both have, as in masks, stay."""
+    if values.is_floating_point():
+        values.copy_(values.where(values == other, values.lerp(other, weight)))
 
 
 def _square(piece: Piece, values: Tensor) -> float:
@@ -235,5 +295,8 @@ def measured(piece: Piece, message: Tensor, step: int) -> float:
 
 def combine(piece: Piece, messages: Sequence[tuple[Offer, Tensor]], out: Tensor, scale: float = 1.0) -> None:
     """Combine messages into ``out``, which is zero, by the rule of the sync and with the weights of their offers."""
-    decoders = [(o.weight * scale, partial(piece.of(o).decode_add, message, o.step)) for o, message in messages]
+    decoders = []
+    for offer, message in messages:
+        stretch = 1.0 if piece.fragment.buffers else offer.stretch  # buffers are sent as values, not as changes
+        decoders.append((offer.weight * stretch * scale, partial(piece.of(offer).decode_add, message, offer.step)))
     piece.fragment.sync.combine(decoders, out)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -19,6 +21,8 @@ READS = 3
 """Reads of an object before it counts as damaged: a transfer may have damaged it, not the store."""
 DELETE_SECONDS = 10.0
 """Time for which a running site repeats a deletion. It can train without."""
+CUT_OFF_FROM_HOST, CUT_OFF_FROM_BUCKET = 4.0, 15.0
+"""Seconds of silence. A host sends signs of life, while a bucket only answers, and sometimes slowly."""
 _LARGE = 1 << 18  # bytes above which a thread hashes or encrypts an object, so that the event loop stays free
 _NONCE = 12  # bytes; the cipher's standard size
 
@@ -117,6 +121,31 @@ class Stopwatch:
         self._timer.cancel()
 
 
+class Busy:
+    """Adds up the time in which at least one of several overlapping operations runs."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        """The sum of the periods that have ended."""
+        self.running = 0
+        self.since = 0.0
+        """When the present period began."""
+
+    @contextmanager
+    def during(self) -> Iterator[None]:
+        """Count the block as an operation."""
+        clock = asyncio.get_running_loop().time  # a coroutine may be closed after its loop has stopped
+        if not self.running:
+            self.since = clock()
+        self.running += 1
+        try:
+            yield
+        finally:
+            self.running -= 1
+            if not self.running:
+                self.seconds += clock() - self.since
+
+
 async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], at_once: int) -> None:
     """Await a function for all items, a few at a time. The first error cancels the rest."""
     waiting = iter(items)  # shared, so that each item goes to one worker
@@ -150,7 +179,25 @@ class Client:
         """Spreads the retries of many sites; the global generator belongs to training."""
         self.say: Callable[[str], None] = lambda line: None
         """Called with a line of information."""
-        self._warned = -float("inf")
+        self.gives_up = True
+        """Whether a failing request ends after ``timeout``."""
+        self._warned = -math.inf
+        self._requests = Busy()
+        self._answered = -math.inf
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the store has been silent for longer than a working link explains."""
+        return self.silence() >= (CUT_OFF_FROM_HOST if self.store.pushes else CUT_OFF_FROM_BUCKET)
+
+    def silence(self) -> float:
+        """Return the seconds for which the store has answered none of this site's requests."""
+        known = self.store.silence()
+        if known is not None:
+            return known
+        if not self._requests.running:
+            return 0.0
+        return now() - max(self._requests.since, self._answered)
 
     def establish(self, witness: str) -> None:
         """Note that the store works and holds the object ``witness``. From now on its refusals are repeated too."""
@@ -227,16 +274,21 @@ class Client:
             DamagedError: it is cut short, changed, or not sealed with the secret.
         """
         for _ in range(READS):
-            self.traffic.reads += 1
-            data = await self._retried(key, partial(self.store.get, key))
+            data = await self.read_as_stored(key)
             if data is None:
                 return None
-            self.traffic.received += len(data)
             unwrap = partial(self.envelope.unwrap, key, data)
             content = await asyncio.to_thread(unwrap) if len(data) > _LARGE else unwrap()
             if content is not None:
                 return content
         raise DamagedError(f"{self.store.url}: {key} is damaged")
+
+    async def read_as_stored(self, key: str) -> bytes | None:
+        """Return an object with its checksum or seal, unchecked; ``None`` if there is none."""
+        self.traffic.reads += 1
+        data = await self._retried(key, partial(self.store.get, key))
+        self.traffic.received += len(data or b"")
+        return data
 
     async def read_expected(self, key: str) -> bytes | None:
         """:meth:`read` for an object that should exist: ``None`` only if the store is there, since proxies answer 404 for it."""
@@ -271,7 +323,8 @@ class Client:
         except TimeoutError as error:
             if self.store.witness is None:
                 raise
-            self._warn_now_and_then(f"old objects stay, since they cannot be deleted: {error}")
+            if not self.is_cut_off:  # else other lines say so
+                self._warn_now_and_then(f"old objects stay, since they cannot be deleted: {error}")
 
     async def _outgoing(self, key: str, content: bytes) -> bytes:
         wrap = partial(self.envelope.wrap, key, content)
@@ -281,8 +334,16 @@ class Client:
         return data
 
     async def _retried(
-        self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError] = OSError, limit: float = float("inf")
+        self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError] = OSError, limit: float = math.inf
     ) -> T:
+        with self._requests.during():
+            result = await self._repeated(key, request, only, limit)
+        self._answered = now()
+        return result
+
+    async def _repeated(self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError], limit: float) -> T:
+        may_fail = limit < math.inf
+        longest_pause = 1.0 if self.store.pushes else 10.0  # requests to a host are not billed
         limit, pause = min(limit, self.timeout), 0.05
         failing: Stopwatch | None = None
         try:
@@ -295,7 +356,7 @@ class Client:
                         raise
                     failing = failing or Stopwatch(min(max(limit / 8, 0.01), 1.0))
                     waited, why = failing.seconds, str(error).removeprefix(f"{self.store.url}: ")
-                    if waited >= limit:
+                    if waited >= limit and (self.gives_up or may_fail):
                         raise TimeoutError(
                             f"{self.store.url}: gave up on {key} after {waited:.0f} s ({why})"
                         ) from error
@@ -304,7 +365,7 @@ class Client:
                             f"requests for {key} have failed for {waited:.0f} s, and are repeated ({why})"
                         )
                 await asyncio.sleep(pause * (0.5 + self.jitter.random()))
-                pause = min(2 * pause, 10.0)
+                pause = min(2 * pause, longest_pause)
         finally:
             if failing is not None:
                 failing.stop()

@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
-from . import anchors, closing, log, stopping
-from .client import DamagedError, each, now
+from . import anchors, closing, fitting, log, stopping
+from .client import Busy, DamagedError, each, now
 from .closing import Quorum, Timing
 from .heartbeats import Heartbeats
 from .joining import Entry, Reminder, polled, registered
 from .layout import LARGEST, Layout, Piece
 from .log import LEFT, SITE, ForkError, Offer, Record, at, number_of, parse_record, read_record
-from .snapshots import DOWNLOADS, needed
+from .snapshots import DOWNLOADS, Blob, needed
 
 FEW = 8
 """Up to this many sites, all download offers as they appear, so that none has to after the record."""
@@ -40,6 +40,10 @@ class Member(Entry):
     """The sites that had ended when this one joined, while it still waits for them."""
     ended: set[int] = field(default_factory=set)
     """Numbers of the ended sites that ``min_sites`` did not wait for in the last check."""
+    link: Busy = field(default_factory=Busy)
+    """The time in which pieces of offers travel to or from this site."""
+    returned_models: dict[int, list[Blob]] = field(default_factory=dict)
+    """The model that this site has last uploaded after training alone, by the step in its key."""
 
     @property
     def site(self) -> str:
@@ -52,7 +56,8 @@ class Member(Entry):
         Raises:
             DamagedError: the piece is missing or damaged.
         """
-        content = await needed(self.client, at("data", offer.step, offer.site, piece.number))
+        with self.link.during():
+            content = await needed(self.client, at("data", offer.step, offer.site, piece.number))
         return anchors.message_of(content, piece.of(offer).nbytes)
 
 
@@ -74,8 +79,16 @@ class Closer:
         self.heartbeats = heartbeats
         self.member, self.client, self.options = member, member.client, member.options
         self.parent, self.own, self.step, self.messages, self.timing = parent, own, own.step, messages, timing
-        self.pieces = member.layout.pieces(self.step)
+        self.round = member.layout.round_after(parent)
+        self.pieces = self.round.pieces
         self.expected = closing.expected(parent)
+        if member.layout.fitted:
+            for offer in parent.offers:
+                if fitting.is_too_slow(offer.step_seconds, parent.step_seconds):
+                    self.expected.pop(offer.number, None)
+        self.idle = 0.0
+        """Seconds for which this site has waited for the offers of others. They say nothing about its link."""
+        self._idle_since: float | None = None
         self._offered = {own.site}
         self._left: set[int] = set()
         self._late: list[str] = []
@@ -93,6 +106,7 @@ class Closer:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             record = next(task for task in tasks if task in done).result()
+            self._end_idle()
             for offer in record.counted if not record.means else ():  # downloads that have begun are not repeated
                 if (offer.site, offer.step) in self._checks:
                     await self._checks[offer.site, offer.step]
@@ -103,6 +117,10 @@ class Closer:
             for check in self._checks.values():
                 check.cancel()
 
+    def _end_idle(self) -> None:
+        if self._idle_since is not None:
+            self.idle, self._idle_since = now() - self._idle_since, None
+
     async def _wait(self, uploaded: asyncio.Future[None]) -> Record:
         wait = Reminder(self.client.warn, max(30.0, self.timing.round + 2 * self.timing.grace))
         since = now()
@@ -110,7 +128,7 @@ class Closer:
             wait.remind(self._missing() if uploaded.done() else f"its upload for step {self.step}")
             if uploaded.done():
                 uploaded.result()  # raises the error of the upload
-                await asyncio.sleep(self.timing.pause(now() - since))
+                await self.client.store.changed(self.timing.pause(now() - since))
             else:
                 await asyncio.wait([uploaded], timeout=max(5.0, self.timing.pause(wait.waited)))
                 since = now()
@@ -123,14 +141,23 @@ class Closer:
         return f"the round of step {self.step}: it has seen {count} of the offers, min_sites={self.options.min_sites}"
 
     async def _close(self, uploaded: asyncio.Future[None]) -> Record:
+        store = self.client.store
+        eager = len(self.expected) <= FEW and not self._means(len(self.expected))
+        while eager and store.pushes and not uploaded.done():  # the link carries both directions at once
+            await self._list()
+            for site in self._offered - {self.own.site}:
+                self._check(site, self.step, whole=True)
+            await _first_of(uploaded, store.changed(self.timing.poll))
         await asyncio.shield(uploaded)  # another site's record cancels this task, but must not cancel the upload
         timing, named = self.timing, self.options.closer is not None
-        early = (self.step - self.own.reached) * self.own.step_seconds
+        early = max(self.step - self.own.reached, 0) * self.own.step_seconds
         if not self.parent.offers and self.parent.step == self.member.start:
             self.expected = dict.fromkeys(await registered(self.client), 1.0)
         order = closing.order(self.step, frozenset(self.expected.keys() - self.heartbeats.overdue(now())))
         turn = 0.0 if named else timing.turn * closing.turns(order.get(self.member.number, len(order)))
         eager = len(self.expected) <= FEW and not self._means(len(self.expected))
+        if eager and store.pushes:  # requests cost nothing, and the site that is nearest to the host is first
+            turn = 0.0
         if not eager:
             await asyncio.sleep(turn)
         quorum, began, due = Quorum(self.options, timing, now() + early), now(), math.inf
@@ -146,11 +173,14 @@ class Closer:
             waits_for = {number: samples for number, samples in self.expected.items() if number not in away}
             enough = len(offered | quorum.ended) >= self.options.min_sites
             if due == math.inf and await self._may_close(quorum, waits_for, offered):
+                self._end_idle()
                 due = now() + turn  # sites at earlier places get their chance to write the record first
             elif not enough and now() - began > timing.grace and await stopping.is_requested(self.client):
                 break
+            elif due == math.inf and self._idle_since is None:
+                self._idle_since = now()
             longest = timing.turn if enough else math.inf
-            await asyncio.sleep(max(0.0, min(timing.pause(now() - began), longest, due - now())))
+            await store.changed(max(0.0, min(timing.pause(now() - began), longest, due - now())))
         if now() - began > timing.turn:
             await self._find_late()
         return await self._propose()
@@ -181,7 +211,7 @@ class Closer:
     async def _find_late(self) -> None:
         """Find the offers that missed the last round of these tensors, and expect the sites that missed the last of all."""
         layout = self.member.layout
-        earlier = self.step - layout.period
+        earlier = self.round.earlier
         usual = min(self.expected.values(), default=1.0)
         for step in sorted({self.parent.step, earlier}):
             if step <= self.member.start:
@@ -191,7 +221,7 @@ class Closer:
                 continue
             names = await self.client.names(at("offers", step))
             missed = [name for name in names if name not in record.on_time and SITE.fullmatch(name)]
-            if step == self.parent.step:
+            if step == self.parent.step and not layout.fitted:  # fitted rounds grow for such a site instead
                 left = {name.removesuffix(LEFT) for name in names if name.endswith(LEFT)}
                 self.expected = {number_of(site): usual for site in missed if site not in left} | self.expected
             if step == earlier and not layout.robust:  # robust rules have no weights, so a site would get two votes
@@ -199,12 +229,12 @@ class Closer:
                 self._late, self._earlier = [site for site in missed if number_of(site) not in counted], record
 
     def _candidates(self) -> list[tuple[str, int]]:
-        earlier = self.step - self.member.layout.period
+        earlier = self.round.earlier
         return [*((site, self.step) for site in sorted(self._offered)), *((site, earlier) for site in self._late)]
 
     def _means(self, sites: int) -> bool:
         averaging = self.options.averaging if self.options.closer is None else "all"
-        sizes = sum(piece.nbytes for piece in self.pieces), sum(piece.mean_bytes for piece in self.pieces)
+        sizes = self.round.nbytes, sum(piece.mean_bytes for piece in self.pieces)
         return closing.uses_means(averaging, sites, len(self.pieces), *sizes)
 
     def _check(self, site: str, step: int, whole: bool) -> asyncio.Future[Offer]:
@@ -292,23 +322,32 @@ class Closer:
         layout, parent = self.member.layout, self.parent
         on_time = [offer for offer in offers if offer.step == self.step]
         late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
-        listed = closing.weighed([*on_time, *late], self.step, layout.period)
+        listed = closing.weighed([*on_time, *late], self.step, self.round.period)
+        if layout.fitted and any(offer.reached >= self.step for offer in on_time):  # a run ends with the plain mean
+            listed = closing.stretched(listed)
         counted = [offer for offer in listed if offer.weight]
         present = [offer for offer in counted if offer.step == self.step]
         means = means and not any(offer.written for offer in counted)  # means would round written weights
         sizes = [p.mean_bytes if means else sum(p.of(offer).nbytes for offer in counted) for p in self.pieces]
+        returning = next((offer for offer in on_time if offer.returns and not offer.problem), None)
+        if returning is not None and returning.share:
+            sizes.append(layout.snapshot_bytes)
         rounds, nbytes = parent.tail_rounds + 1, parent.tail_bytes + sum(sizes)
         last = stopped or all(
             offer.done for offer in on_time if offer.problem != log.DAMAGED or offer.site == self.own.site
         )
-        due = last or (rounds >= closing.SNAPSHOT_ROUNDS and nbytes >= layout.snapshot_bytes)
+        # New snapshots would delete the one that a site is downloading, and the rounds that it is about to replay.
+        behind = bool(self.heartbeats.behind() - {offer.number for offer in on_time if offer.samples or offer.returns})
+        due = last or (rounds >= closing.SNAPSHOT_ROUNDS and nbytes >= layout.snapshot_bytes and not behind)
+        steps = [parent.reached, min(self.own.reached, self.step), *(offer.reached for offer in counted)]
+        reached = max(steps if returning is None else [*steps, returning.reached])
         # The snapshot is left to the site with the fastest upload.
         writer = max(present or [self.own], key=lambda offer: offer.upload)
-        return Record(
+        record = Record(
             step=self.step,
             parent=parent.digest,
             offers=listed,
-            reached=max(parent.reached, self.own.reached, *(offer.reached for offer in counted)),
+            reached=reached,
             step_seconds=closing.fastest(present),
             fingerprint=closing.common_fingerprint(on_time, len(self.own.fingerprint)),
             means=means and bool(counted),
@@ -319,3 +358,24 @@ class Closer:
             stopped=stopped,
             time=round(time.time(), 1),
         )
+        if self.member.format < 2:
+            return record
+        samples = parent.samples + sum(offer.samples for offer in counted) / layout.rounds_per_period
+        if returning is not None:
+            record = replace(record, returned=returning.site)
+            samples += returning.samples_alone
+        if layout.fitted:
+            setting = layout.setting_after(parent)
+            setting = fitting.choose(setting, layout.slots, present, record.step_seconds, reached, behind)
+            record = replace(record, setting=setting)
+        replicas = 1 if layout.fragments[0].inner == "sgd" else closing.replicas(counted)
+        return replace(record, samples=samples, replicas=replicas)
+
+
+async def _first_of(future: asyncio.Future[None], pause: Awaitable[None]) -> None:
+    """Pause, but no longer than until a future is done."""
+    pausing = asyncio.ensure_future(pause)
+    try:
+        await asyncio.wait([future, pausing], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        pausing.cancel()

@@ -19,6 +19,8 @@ SAMPLES_LIMIT = 10.0
 """Most samples that a site is credited with, in medians."""
 SPEED_LIMIT = 10.0
 """Highest speed that sets the pace, in medians."""
+STRETCH_LIMIT = 3.0
+"""Largest factor on the change of a slow site. The steps of a much slower one are too old for more."""
 MAJORITY = 3
 """Fewest sites at which a single site cannot decide the median."""
 SNAPSHOT_ROUNDS = 10
@@ -176,8 +178,33 @@ def weighed(offers: Iterable[Offer], step: int, period: int) -> tuple[Offer, ...
     )
 
 
+def stretched(offers: Sequence[Offer]) -> tuple[Offer, ...]:
+    """Scale the changes of sites with fewer steps up to the most steps, but not beyond the length of that site's change.
+
+    A short change would shorten the mean, as a lower learning rate does. Without its limits this is the normalization of FedNova
+    (Wang et al., 2020), which overshoots where a few steps get as far as many.
+    """
+    counted = [offer for offer in offers if offer.weight and offer.steps and offer.norm and not offer.written]
+    if not counted:
+        return tuple(offers)
+    longest = max(counted, key=lambda offer: (offer.steps, offer.norm))
+
+    def factor(offer: Offer) -> float:
+        return max(1.0, min(longest.steps / offer.steps, longest.norm / offer.norm, STRETCH_LIMIT))
+
+    return tuple(replace(offer, stretch=factor(offer)) if offer in counted else offer for offer in offers)
+
+
 def _samples_limit(samples: Sequence[float]) -> float:
     return SAMPLES_LIMIT * median(samples) if len(samples) >= MAJORITY else math.inf
+
+
+def replicas(counted: Iterable[Offer]) -> int:
+    """Return the number of equal sites whose mean has the noise of the mean with these weights."""
+    weights: dict[int, float] = {}
+    for offer in counted:
+        weights[offer.number] = weights.get(offer.number, 0.0) + offer.weight
+    return round(1.0 / sum(weight**2 for weight in weights.values())) if weights else 1
 
 
 def fastest(offers: Iterable[Offer]) -> float:

@@ -14,8 +14,11 @@ from .log import ALIVE, SITE, number_of
 
 SILENCE = 2.0
 """Intervals without a new heartbeat after which a site counts as dead."""
-_NAME = re.compile(rf"({SITE.pattern})\.\d{{1,12}}\.(\d{{1,12}})\.(\d{{1,12}})")
-"""Site, count, its step, and the milliseconds until its next heartbeat. So one listing reads those of all sites."""
+BEHIND_SILENCE = 10.0
+"""Fewest seconds of silence after which a site no longer counts as behind. Its link is full while it catches up."""
+_BEHIND = ".behind"
+_NAME = re.compile(rf"({SITE.pattern})\.\d{{1,12}}\.(\d{{1,12}})\.(\d{{1,12}})({re.escape(_BEHIND)})?")
+"""Site, count, its step, the milliseconds until its next heartbeat, and a mark. So one listing reads those of all sites."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +29,7 @@ class Heartbeat:
     """When this site first listed it."""
     step: int
     interval: float
+    behind: bool
 
 
 class Heartbeats:
@@ -40,6 +44,10 @@ class Heartbeats:
 
     def __init__(self, client: Client, site: str) -> None:
         self.client, self.site = client, site
+        self.is_behind = False
+        """Whether this site asks for longer rounds, in order to catch up."""
+        self._numbers = count()
+        self._listed = 0.0
         self._names: set[str] = set()
         self._own: set[str] = set()
         self._last: dict[int, Heartbeat] = {}
@@ -50,13 +58,16 @@ class Heartbeats:
     async def beat(self, step: Callable[[], int], interval: Callable[[], float], wanted: Callable[[], bool]) -> None:
         """Replace this site's heartbeat in intervals, while it is ``wanted``. Never returns."""
         due = now()
-        for number in count():
+        for number in self._numbers:
             seconds = interval()
             if wanted():
                 name = f"{self.site}.{number}.{step()}.{round(1000 * min(seconds + max(self._delays), 1e8))}"
+                if self.is_behind:
+                    name += _BEHIND
                 self._own.add(name)
                 await self.client.write(f"{ALIVE}/{name}", b"")
-                self._delays.append(now() - due)
+                if not self.is_behind:  # an outage or a snapshot says nothing about later heartbeats
+                    self._delays.append(now() - due)
                 await self.look()
                 await self.withdraw(keep=name)  # after the write, so that a listing always finds one
             else:
@@ -82,12 +93,21 @@ class Heartbeats:
                 continue
             listed.add(number)
             if match[0] not in self._names or number not in self._last:
-                self._last[number] = Heartbeat(now(), int(match[2]), int(match[3]) / 1000)
+                self._last[number] = Heartbeat(now(), int(match[2]), int(match[3]) / 1000, bool(match[4]))
                 new.append(self._last[number])
         self._last = {number: last for number, last in self._last.items() if number in listed}
         self._names = set(names)
         self._listings += 1
+        self._listed = now()
         return new if self._listings > 1 else []  # the first listing cannot tell new from old
+
+    def behind(self) -> set[int]:
+        """Return the living sites that were trying to catch up at the last listing."""
+        return {
+            number
+            for number, last in self._last.items()
+            if last.behind and self._listed - last.seen < max(BEHIND_SILENCE, SILENCE * last.interval)
+        }
 
     def overdue(self, at: float) -> set[int]:
         """Return the sites that are silent at a time, as far as the listings have shown.

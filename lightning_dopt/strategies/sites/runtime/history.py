@@ -12,7 +12,7 @@ from .anchors import Anchor
 from .client import DamagedError
 from .closer import Member, Messages
 from .joining import Reminder, polled
-from .layout import Fragment
+from .layout import Fragment, Round
 from .log import ForkError, Record, at, parse_record, read_record, steps_in
 from .pretrained import Lookup
 from .results import Result
@@ -22,6 +22,8 @@ PASSES = 6
 """Times in a row that a replaying site may find itself no nearer to the run."""
 CREATOR_SECONDS = 15.0
 """Time without a sign of life from the creator of a run, after which another site uploads the first snapshot."""
+REPLAYS, REPLAY_BYTES = 16, 1 << 25
+"""Most rounds that a site downloads at once when it replays fitted ones, and the most memory that their results may take."""
 
 
 class History:
@@ -34,6 +36,8 @@ class History:
     """
 
     head: Record
+    round: Round
+    """The round after :attr:`head`."""
 
     def __init__(self, member: Member, held: dict[Fragment, Anchor], on_record: Callable[[Result], None]) -> None:
         self.member, self.client, self.anchors, self.on_record = member, member.client, held, on_record
@@ -41,8 +45,17 @@ class History:
         """Times that the anchors differed from those of the other sites."""
         self.pretrained: Callable[[], Lookup] = lambda: pretrained.nothing
         """Creates a lookup in the weights that all sites can load themselves. Its weights are freed with it."""
-        self.next_step = 0
-        """The step of the round after :attr:`head`."""
+        self.changing = False
+        """Whether the anchors are between two records at this moment."""
+        self.merges: list[Record] = []
+        """The records that have brought the model of a returning site, for as long as the store keeps that."""
+        self.continues: Record | None = None
+        """The record that had stopped the run, if that was undone."""
+
+    @property
+    def stopped(self) -> bool:
+        """Whether ``dopt stop`` has ended the run."""
+        return self.head.stopped and self.head != self.continues
 
     async def begin(self, creator: bool) -> None:
         """Start the run from this site's weights if no site has, and load its present state."""
@@ -51,7 +64,7 @@ class History:
         progress = -1
         while first is None and not (member.decides and creator):
             parts = len(await client.names(at("parts", member.start)))
-            if member.decides and parts == progress:
+            if member.may_found and parts == progress:
                 break
             # Jitter keeps waiting sites from all taking over at once.
             progress, seconds = parts, CREATOR_SECONDS * (1.0 + client.jitter.random())
@@ -86,23 +99,24 @@ class History:
 
     async def blobs(self, lookup: Lookup = pretrained.nothing) -> list[Blob]:
         """Return the content of a snapshot at :attr:`head`, without the tensors that ``lookup`` has."""
-        held, warn = self.anchors.values(), self.client.warn
-        return await asyncio.to_thread(lambda: [Blob.of(trees.stream(anchor.shared(lookup)), warn) for anchor in held])
+        return await snapshots.blobs_of(self.anchors.values(), self.client.warn, lookup)
 
-    def fingerprint(self, step: int) -> tuple[float, ...]:
-        """Return the fingerprint of the anchors that the round at a step changes."""
-        return anchors.fingerprint(self.anchors[fragment] for fragment in self.member.layout.due(step))
+    def fingerprint(self) -> tuple[float, ...]:
+        """Return the fingerprint of the anchors that the next round changes."""
+        return anchors.fingerprint(self.anchors[fragment] for fragment in self.round.fragments)
 
-    async def result(self, record: Record, messages: Messages) -> Result | None:
-        """Download the result of the round after :attr:`head`; ``None`` if a snapshot has taken its place.
+    async def result(self, record: Record, messages: Messages, parent: Record | None = None) -> Result | None:
+        """Download the result of the round after ``parent`` or :attr:`head`; ``None`` if a snapshot has taken its place.
 
         Raises:
             ForkError: the record builds on another one.
             TimeoutError: an object stays missing or damaged.
         """
-        if record.parent != self.head.digest:
-            raise ForkError(self.client.store.url, self.head.step)
-        result, wait = Result(self.member, record, messages), Reminder(self.client.warn)
+        parent = parent or self.head
+        if record.parent != parent.digest:
+            raise ForkError(self.client.store.url, parent.step)
+        result = Result(self.member, self.member.layout.round_after(parent), record, messages)
+        wait = Reminder(self.client.warn)
         while True:
             try:
                 await result.collect()
@@ -117,13 +131,16 @@ class History:
         if result is None:
             await self._load(record.step)
             return False
-        if compare and not anchors.agrees(self.fingerprint(record.step), record.fingerprint):
+        if compare and not anchors.agrees(self.fingerprint(), record.fingerprint):
             self.reloads += 1
             self.client.warn(f"its anchors differ from those of the others at step {record.step}, and are loaded again")
             await self._load(self.member.start)
             return False
+        self.changing = True
         await result.apply(self.anchors)
         self._move_to(record)
+        if record.merged is not None:
+            self.merges.append(record)
         self.on_record(result)
         return True
 
@@ -134,7 +151,8 @@ class History:
             TimeoutError: the run closes rounds faster than this site replays them.
         """
         goal, nearest, passes = self.head.step, float("inf"), 0
-        while (record := await read_record(self.client, self.next_step)) is not None:
+        behind: list[int] = []
+        while (record := await read_record(self.client, self.round.step)) is not None:
             if record.step > goal:
                 behind = [step for step in steps_in(await self.client.names("rounds")) if step > self.head.step]
                 goal = max(behind, default=record.step)
@@ -145,7 +163,27 @@ class History:
                         f"{self.client.store.url}: this site cannot catch up, it stays {len(behind)} rounds behind; it needs a "
                         "faster link, or a run with longer rounds or smaller messages"
                     )
-            await self.apply(record, await self.result(record, {}))
+            await self._replay(record, [step for step in behind if step > record.step])
+
+    async def _replay(self, first: Record, later: Sequence[int]) -> None:
+        """Apply a record, and with it some of the ``later`` ones: fitted rounds may be shorter than a request takes."""
+        layout, records = self.member.layout, [first]
+        if layout.fitted:
+            at_once = min(REPLAYS, REPLAY_BYTES * layout.rounds_per_period // layout.snapshot_bytes)
+            for record in await asyncio.gather(*(read_record(self.client, step) for step in later[:at_once])):
+                if record is None or record.parent != records[-1].digest:  # listings may have gaps
+                    break
+                records.append(record)
+        parents = [self.head, *records[:-1]]
+        pairs = zip(records, parents, strict=True)
+        results = [asyncio.ensure_future(self.result(record, {}, parent)) for record, parent in pairs]
+        try:
+            for record, result in zip(records, results, strict=True):
+                if not await self.apply(record, await result):
+                    return
+        finally:
+            for result in results:
+                result.cancel()
 
     async def _load(self, least: int, known: Sequence[str] = ()) -> None:
         """Load the newest snapshot that is whole, of step ``least`` or later."""
@@ -156,7 +194,9 @@ class History:
                 try:
                     record = await read_record(client, step, expected=True) if step >= least else None
                     if record is not None:
-                        await snapshots.load(client, step, site, self.anchors.values(), self.pretrained(), known)
+                        async with snapshots.downloaded(client, at("snapshots", step, site), known) as files:
+                            self.changing = True
+                            await snapshots.restore(self.anchors.values(), files, self.pretrained())
                         self._move_to(record)
                         return
                 except DamagedError as error:
@@ -171,4 +211,5 @@ class History:
         wait.slept += pause
 
     def _move_to(self, record: Record) -> None:
-        self.head, self.next_step = record, self.member.layout.after(record.step)
+        self.head, self.round = record, self.member.layout.round_after(record)
+        self.changing = False

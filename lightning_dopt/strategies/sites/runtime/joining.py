@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import os
@@ -18,7 +17,7 @@ from lightning_dopt._utils.identity import difference, identity
 from lightning_dopt.plan import Plan
 
 from .client import Client, now
-from .log import MODEL, RUN, open_run, run_object, to_json
+from .log import FORMAT, FOUNDER, MODEL, RUN, open_run, run_object, to_json
 from .options import OWNER, Options
 from .stores import NoCreateError, Store
 
@@ -53,7 +52,7 @@ async def polled(client: Client, look: Callable[[], Awaitable[T | None]], what: 
     wait = Reminder(client.warn)
     while (found := await look()) is None and wait.waited < seconds:
         wait.remind(what)
-        await asyncio.sleep(min(max(wait.waited / 8, 0.02), 5.0))
+        await client.store.changed(min(max(wait.waited / 8, 0.02), 5.0))
     return found
 
 
@@ -68,6 +67,15 @@ class Entry:
     """The random part of its name in this start."""
     began_earlier: bool = field(default=False, kw_only=True)
     """Whether the run has the plan that the same call made in 0.1.0."""
+    format: int = field(default=FORMAT, kw_only=True)
+    """The format of the run."""
+    founder: str | None = field(default=None, kw_only=True)
+    """The name of the site that trains at the host, if one does."""
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this site may create the run and bring its first model. One that only joins a host must not."""
+        return self.decides and self.founder in (None, self.options.name)
 
     @property
     def decides(self) -> bool:
@@ -107,6 +115,10 @@ async def enter(
     entry = Entry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
     client.say = lambda line: say(f"site {options.name}: {line}")
+    if options.folder is not None:  # its launcher has checked the address, and the host may be away for any time
+        client.gives_up = False
+        founder = await client.read_as_stored(FOUNDER)
+        entry.founder = None if founder is None else founder.decode(errors="replace").strip()
     run = await open_run(client, options.secret)
     client.timeout = options.timeout
     own = {"plan": identity(plan), "plan_text": repr(plan), "shares": options.shares, "closer": options.closer}
@@ -115,12 +127,13 @@ async def enter(
     else:  # keys without the right to delete are refused now
         await client.write(f"probes/{entry.token}", b"1")
         await client.delete([f"probes/{entry.token}"])
-    if run is None and entry.decides:
+    if run is None and entry.may_found:
         await _refuse_foreign_files(client)
         await entry.decide(RUN, run_object(own, options.secret, os.urandom(16)))
     while run is None:
-        what = f"the closer {options.closer!r} to create the run"
+        what = f"{_first_site(entry)} to create the run"
         run = await polled(client, lambda: open_run(client, options.secret), what, math.inf)
+    entry.format = run["format"]
     begun = as_begun(run["plan"], 3, plan)
     entry.began_earlier = begun is not None and begun is not plan
     if begun is None:
@@ -140,14 +153,21 @@ async def enter(
     return entry
 
 
+def _first_site(entry: Entry) -> str:
+    if entry.options.closer is not None:
+        return f"the closer {entry.options.closer!r}"
+    return f"the host's own command ({entry.founder})"
+
+
 async def model_of_run(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the description of the run's model, which is this site's ``own`` if it is the first."""
     client = entry.client
     content = await client.read_whole(MODEL)
-    if content is None and entry.decides:
+    if content is None and entry.may_found:
         content = await entry.decide(MODEL, to_json(own))
     while content is None:
-        content = await polled(client, lambda: client.read_whole(MODEL), "the closer to start training", math.inf)
+        what = f"{_first_site(entry)} to start training"
+        content = await polled(client, lambda: client.read_whole(MODEL), what, math.inf)
     return dict(json.loads(content))
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -18,13 +19,15 @@ from lightning_dopt.compress import Identity, Int8
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.ladder import FRAGMENTS, codec_of
 from lightning_dopt.outer.optimizers import Inner
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.schedules import Every
-from lightning_dopt.slots import Field
+from lightning_dopt.slots import Field, middle
 from lightning_dopt.strategies.elastic.runtime.plans import check_elastic
 
-from .log import Offer
+from . import fitting
+from .log import Offer, Record, Setting
 from .options import OWNER
 
 PIECES = 48
@@ -44,7 +47,7 @@ def check_plan(plan: Plan) -> None:
     Raises:
         ValueError: sites cannot follow the plan; the message names an alternative.
     """
-    check_elastic(plan, OWNER, robust=True)
+    check_elastic(plan, OWNER, robust=True, back_to_back=True)
     if plan.state_dtype != "float32":
         raise ValueError(
             f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: sites keep this state on the host; use 'float32'"
@@ -71,6 +74,8 @@ class Piece:
     stop: int
     packing: Packing | None
     """``None`` if the elements are sent as they are."""
+    signs: Packing | None = None
+    """The packing in one bit, if the rounds fit the link."""
 
     @property
     def nbytes(self) -> int:
@@ -93,7 +98,13 @@ class Piece:
 
     def of(self, offer: Offer) -> Piece:
         """Return the piece as an offer has it: written weights are not compressed."""
-        return replace(self, packing=None) if offer.written else self
+        if offer.written:
+            return replace(self, packing=None)
+        return self.in_signs() if offer.signs else self
+
+    def in_signs(self) -> Piece:
+        """Return the piece with one bit for each value, if it has such a packing."""
+        return self if self.signs is None else replace(self, packing=self.signs)
 
     def seed(self, step: int) -> int:
         """Return the seed of the messages for a round; the first piece has that of the engine's lane."""
@@ -144,6 +155,10 @@ class Fragment:
         """Names of parameters with masked gradients, which an isotropic change would move."""
         self.inner: Inner = "sgd"
         """The kind of this site's inner optimizers."""
+        self.device = torch.device("cpu")
+        """The device on which this site trains. Changes are shaped there, which is most of the arithmetic of a round."""
+        self.slot: int | None = None
+        """Which quarter of the model it is, or travels with, if the rounds fit the link."""
         self.fields: list[Field] = []
         self.numel = 0
         # As FlatTensors orders them, so that codecs give the engine's values.
@@ -173,7 +188,28 @@ class Fragment:
         scale = memory.scale if memory is not None else None
         for number, (start, shapes) in enumerate(ranges, first):
             packing = None if compressor.exact else Packing(compressor.parts(shapes), shapes, scale)
-            self.pieces.append(Piece(number, self, start, start + sum(map(math.prod, shapes)), packing))
+            signs = None
+            if self.slot is not None and not self.buffers:
+                one_bit, feedback = as_compressor(codec_of(1))
+                assert feedback is not None
+                signs = Packing(one_bit.parts(shapes), shapes, feedback.scale)
+            self.pieces.append(Piece(number, self, start, start + sum(map(math.prod, shapes)), packing, signs))
+
+    def halves(self) -> list[Fragment]:
+        """Split it between the two tensors that are nearest to its middle, as the engine does. One tensor stays whole."""
+        cut = middle(self.fields, self.numel)
+        parts = [part for part in (self.fields[:cut], self.fields[cut:]) if part]
+        return [Fragment(self.sync, {f.name: f.shape for f in part}, self.dtype, self.seed) for part in parts]
+
+    def sync_in(self, period: int, signs: bool) -> Sync:
+        """Return the sync as it runs in a round with this period and these bits."""
+        if self.slot is None or self.buffers:
+            return self.sync
+        sync = copy.copy(self.sync)
+        sync.when = Every(period)
+        if signs:
+            sync.codec = codec_of(1)
+        return sync
 
     def _piece_size(self, compressor: Compressor) -> int:
         shapes = [field.shape for field in self.fields]
@@ -204,6 +240,37 @@ class Fragment:
         return [pair for pair in pairs if self.buffers and pair[1] in self.names]
 
 
+@dataclass(frozen=True)
+class Round:
+    """What one round sends, and when."""
+
+    step: int
+    """The step after which sites send."""
+    fragments: list[Fragment]
+    delay: int
+    """Steps until the result is applied."""
+    period: int
+    """Steps in which all fragments are sent once."""
+    earlier: int
+    """The step of the last round of the same fragments."""
+    following: int
+    """The step of the next round, unless this round's record decides otherwise."""
+    following_earlier: int
+    """The step of the last round of that round's fragments."""
+    signs: bool = False
+    """Whether messages have one bit for each value."""
+
+    @cached_property
+    def pieces(self) -> list[Piece]:
+        """The pieces of its fragments; :meth:`Piece.of` gives them the packing of an offer."""
+        return [piece for fragment in self.fragments for piece in fragment.pieces]
+
+    @cached_property
+    def nbytes(self) -> int:
+        """Length of a site's messages."""
+        return sum((piece.in_signs() if self.signs else piece).nbytes for piece in self.pieces)
+
+
 class Layout:
     """The fragments of a model under a plan, and the steps of their rounds.
 
@@ -214,6 +281,7 @@ class Layout:
         dtype: Data type of anchors and messages.
         piece_elements: Size of the pieces; ``None`` chooses it by the length of the messages.
         wide: See :class:`Fragment`; runs of earlier releases are without.
+        fitted: Whether the rounds fit the link. Records then set their steps, and only :meth:`round_after` knows them.
 
     Raises:
         ValueError: a parameter is in no sync, or in two.
@@ -227,8 +295,9 @@ class Layout:
         dtype: torch.dtype = torch.float32,
         piece_elements: int | None = None,
         wide: bool = True,
+        fitted: bool = False,
     ) -> None:
-        self.plan, self.dtype, self.wide = plan, dtype, wide
+        self.plan, self.dtype, self.wide, self.fitted = plan, dtype, wide, fitted
         self._arguments = plan, parameters, buffers, dtype, piece_elements
         self.shapes = {name: list(shape) for name, shape in {**parameters, **(buffers or {})}.items()}
         sizes = {name: math.prod(shape) for name, shape in parameters.items()}
@@ -239,6 +308,8 @@ class Layout:
             for index, (sync, names) in enumerate(zip(plan, chosen, strict=True))
             if names
         ]
+        if fitted:
+            self.fragments = _quarters(self.fragments)
         first = self.fragments[0].sync
         assert isinstance(first.when, Every)
         self.period, self.delay = first.when.n, first.apply.delay
@@ -246,24 +317,88 @@ class Layout:
         if buffers:
             sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine)
             self.fragments.append(Fragment(sync, buffers, dtype, 0, wide))
+            self.fragments[-1].slot = self.fragments[0].slot
         for fragment in self.fragments:
             fragment.cut(sum(len(other.pieces) for other in self.fragments), piece_elements)
 
     def as_in(self, model: Mapping[str, Any]) -> Layout:
         """Return this layout as the run with this ``model.json`` stores it."""
-        wide = model.get("wide", False)
-        return self if wide == self.wide else Layout(*self._arguments, wide)
+        return self.with_options(model.get("wide", False), model.get("fitted", False))
+
+    def with_options(self, wide: bool, fitted: bool) -> Layout:
+        """Return the layout of the same tensors with these options."""
+        if (wide, fitted) == (self.wide, self.fitted):
+            return self
+        layout = Layout(*self._arguments, wide, fitted)
+        for fragment in layout.fragments:
+            fragment.masked, fragment.inner = self.fragments[0].masked, self.fragments[0].inner
+            fragment.device = self.fragments[0].device
+        return layout
+
+    def round_after(self, record: Record) -> Round:
+        """Return the round that follows a record."""
+        if self.fitted:
+            return self.round_of(self.setting_after(record))
+        return self.round_at(self.after(max(record.step, record.reached)))
+
+    def rounds_after(self, record: Record) -> Iterator[Round]:
+        """Yield the rounds that follow a record, as they will be unless a later record decides otherwise."""
+        if self.fitted:
+            setting = self.setting_after(record)
+            while True:
+                yield self.round_of(setting)
+                setting = fitting.following(setting, self.slots)
+        due = self.round_after(record)
+        while True:
+            yield due
+            due = self.round_at(due.following)
+
+    @staticmethod
+    def setting_after(record: Record) -> Setting:
+        """Return the setting of the round that follows a record, if the rounds fit the link."""
+        return record.setting or fitting.first_setting(record.step)
+
+    def round_at(self, step: int) -> Round:
+        """Return the round at a step of a plan with fixed rounds."""
+        following = self.after(step)
+        return Round(
+            step, self.due(step), self.delay, self.period, step - self.period, following, following - self.period
+        )
+
+    def round_of(self, setting: Setting) -> Round:
+        """Return the round with this setting."""
+        following = fitting.following(setting, self.slots)
+        return Round(
+            step=setting.step,
+            fragments=[fragment for fragment in self.fragments if fragment.slot == setting.slot],
+            delay=setting.overlap,
+            period=FRAGMENTS * setting.turn,
+            earlier=setting.earlier[setting.slot],
+            following=following.step,
+            following_earlier=following.earlier[following.slot],
+            signs=setting.bits == 1,
+        )
+
+    @cached_property
+    def slots(self) -> list[int]:
+        """The quarters that have tensors, if the rounds fit the link."""
+        return sorted({fragment.slot for fragment in self.fragments if fragment.slot is not None})
+
+    @cached_property
+    def rounds_per_period(self) -> int:
+        """The number of rounds in which all fragments are sent once."""
+        return len(self.slots) or sum(bool(self.due(step)) for step in range(self.period + 1, 2 * self.period + 1))
 
     def due(self, step: int) -> list[Fragment]:
-        """Return the fragments of the round at a step."""
+        """Return the fragments that the plan sends at a step."""
         return [fragment for fragment in self.fragments if fragment.sync.when.due(step)]
 
     def pieces(self, step: int) -> list[Piece]:
-        """Return the pieces of the round at a step."""
+        """Return the pieces that the plan sends at a step."""
         return [piece for fragment in self.due(step) for piece in fragment.pieces]
 
     def after(self, step: int) -> int:
-        """Return the step of the first round after a step."""
+        """Return the step of the plan's first round after a step."""
         step += 1
         while not self.due(step):
             step += 1
@@ -281,10 +416,21 @@ class Layout:
             "period": self.period,
             "dtype": str(self.dtype).removeprefix("torch."),
             "wide": self.wide,
+            "fitted": self.fitted,
             "shapes": self.shapes,
             "fragments": [{"names": f.names, "buffers": f.buffers} for f in self.fragments],
             "pieces": [[p.stop - p.start, p.nbytes, p.mean_bytes] for f in self.fragments for p in f.pieces],
         }
+
+
+def _quarters(fragments: Sequence[Fragment]) -> list[Fragment]:
+    """Return the halves of the two fragments of ``slow_link``, which take turns on the link."""
+    quarters = []
+    for number, fragment in enumerate(fragments):
+        for slot, half in enumerate(fragment.halves(), 2 * number):
+            half.slot = slot
+            quarters.append(half)
+    return quarters
 
 
 def _check_partition(sizes: Mapping[str, int], chosen: Sequence[Sequence[str]]) -> None:

@@ -13,11 +13,17 @@
     parts/<step>/<site>/...       anchors and outer optimizer states
     snapshots/<step>/<site>       their index, written after the parts
     constants/, constant-parts/   what an exported model needs besides the anchors
+    alone/<step>/<site>, alone-parts/<step>/<site>/...
+                                  the model of a site that has trained alone, for the round in which it returns
+    founder                       the name of the only site that may bring the first model; `dopt host` writes it
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
     stop/<random>                 written by ``dopt stop``
 
 ``<site>`` is the site's number and a random part for each start.
+
+Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
+and records get none of their fields, so that sites of earlier releases can still take part in it.
 """
 
 from __future__ import annotations
@@ -28,15 +34,16 @@ import json
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property, lru_cache
 from typing import Any
 
 from .client import Checksum, Client, DamagedError, Seal
 
-FORMAT = 1
+FORMAT = 2
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
-ALIVE, ENDED = "alive", "ended"
+ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
+ALONE, ALONE_PARTS = "alone", "alone-parts"
 SECRET = "DOPT_SECRET"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
 SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
@@ -82,7 +89,7 @@ class Offer:
     step: int
     """Optimizer step of the round."""
     reached: int = 0
-    """The site's own step: less than ``step`` if its training has ended within the round."""
+    """The site's own step: less than ``step`` if its training has ended within the round, and more if it returns from ahead."""
     samples: float = 0.0
     """Since the last round of these tensors; 0 means that the offer has no pieces."""
     steps: int = 0
@@ -105,6 +112,26 @@ class Offer:
     problem: str = ""
     """Reason why the record leaves this offer out."""
     weight: float = 0.0
+    stretch: float = 1.0
+    """Factor on the change of the parameters, for a site that has taken fewer steps than others."""
+    signs: bool = False
+    """Whether the pieces have one bit for each value, in a run with rounds that fit the link."""
+    masked: bool = False
+    """Whether the site has masked gradients, which signs would move."""
+    latency: float = 0.0
+    """Seconds of the site's last round that fewer bits would not shorten; 0 before its first."""
+    transfer: float = 0.0
+    """Seconds for which the pieces of that round were on the link, per bit of a value."""
+    encoding: float = 0.0
+    """Seconds for which the site has computed for that round."""
+    returns: bool = False
+    """Whether the site comes back from training alone. Such an offer has no pieces."""
+    share: float = 0.0
+    """The weight of the returning site's model in the average with the run's; 0 if it brings none."""
+    model: int = 0
+    """The step in the key of that model."""
+    samples_alone: float = 0.0
+    """The samples that this model has seen, and the run's has not."""
 
     @cached_property
     def number(self) -> int:
@@ -125,17 +152,28 @@ class Offer:
         try:
             given = json.loads(content)
             # Only the closer gives weights.
-            offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0})
-            counts = (offer.reached, offer.steps)
-            sizes = (*counts, offer.samples, offer.norm, offer.step_seconds, offer.upload, offer.dropped)
+            offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0, "stretch": 1.0})
+            counts = (offer.reached, offer.steps, offer.model)
+            sizes: tuple[float, ...] = (
+                *counts,
+                offer.samples,
+                offer.norm,
+                offer.step_seconds,
+                offer.upload,
+                offer.dropped,
+            )
+            sizes += (offer.latency, offer.transfer, offer.encoding, offer.samples_alone)
+            flags = (offer.done, offer.written, offer.signs, offer.masked, offer.returns)
             valid = (
                 (offer.site, offer.step, type(offer.step)) == (site, step, int)
                 and NAME.fullmatch(offer.name) is not None
                 and all(type(count) is int for count in counts)
                 and all(0 <= size < 1e100 for size in sizes)
-                and offer.reached <= step
+                and (not offer.samples if offer.returns else offer.reached <= step and not offer.share)
+                and 0 <= offer.share <= 1
                 and all(map(math.isfinite, (*offer.fingerprint, offer.loss if offer.loss is not None else 0.0)))
-                and (type(offer.done), type(offer.written), type(offer.parent)) == (bool, bool, str)
+                and all(type(flag) is bool for flag in flags)
+                and type(offer.parent) is str
                 and offer.problem in ("", NOT_FINITE)
             )
         except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
@@ -149,6 +187,26 @@ DAMAGED, NOT_FINITE, OUTSIZED = "damaged", "not finite", "outsized"
 OTHER_HISTORY, SAME_NAME = "built on another history", "second offer of its name"
 WRITTEN_ALONE = "its weights were overwritten, and those of most sites were not"
 REPLACED = "most sites have overwritten their weights"
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The next round of a run with rounds that fit the link, as the closer of the last one has chosen it."""
+
+    step: int
+    slot: int
+    """Which quarter of the model is sent."""
+    turn: int
+    """Steps from one quarter to the next."""
+    overlap: int
+    """Steps from the send to the apply."""
+    bits: int
+    earlier: list[int]
+    """For each quarter, the step of its last round."""
+    ladder: dict[str, Any]
+    """The state of the :class:`~lightning_dopt.ladder.Ladder`."""
+    stretched: int = 0
+    """Steps for which a site has been behind the run. Turns are longer than the ladder's meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -178,6 +236,14 @@ class Record:
     """Whether ``dopt stop`` has ended the run."""
     time: float = 0.0
     """The closer's wall clock, only for ``dopt status``."""
+    setting: Setting | None = None
+    """``None`` if the plan fixes the rounds, and in the first record."""
+    samples: float = 0.0
+    """The samples that the model has seen, at all sites together."""
+    replicas: int = 1
+    """See :meth:`~lightning_dopt.outer.Outer.begin_step`."""
+    returned: str = ""
+    """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
     digest: str = field(default="", compare=False)
 
     @property
@@ -200,10 +266,24 @@ class Record:
         """The offers for this round itself, by site."""
         return {offer.site: offer for offer in self.offers if offer.step == self.step}
 
+    @property
+    def merged(self) -> Offer | None:
+        """The offer of the site that has returned, if it brings a model."""
+        offer = self.on_time.get(self.returned)
+        return offer if offer is not None and offer.share else None
+
     def encode(self) -> bytes:
         """Return the content of the record's object in the store."""
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
+        for f in fields(self):
+            if f.name in _SINCE_FORMAT_2 and values[f.name] == f.default:
+                del values[f.name]
+        if self.setting is not None:
+            values["setting"] = asdict(self.setting)
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
+
+
+_SINCE_FORMAT_2 = ("setting", "samples", "replicas", "returned")
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
@@ -212,6 +292,8 @@ def parse_record(content: bytes) -> Record:
     given = json.loads(content)
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
     given["fingerprint"] = tuple(given["fingerprint"])
+    if "setting" in given:
+        given["setting"] = Setting(**given["setting"])
     return Record(**given, digest=hashlib.sha256(content).hexdigest())
 
 
@@ -235,7 +317,7 @@ def run_object(manifest: dict[str, Any], secret: str | None, salt: bytes) -> byt
 
 
 async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
-    """Return the manifest of a run, and let the client use its seal; ``None`` if the store has no run.
+    """Return the manifest of a run with its ``format``, and let the client use its seal; ``None`` if the store has no run.
 
     Raises:
         ValueError: the secret is wrong, missing or not expected, or the run is of a newer release.
@@ -245,14 +327,14 @@ async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
     if content is None:
         return None
     run = json.loads(content)
-    if run["format"] != FORMAT:
+    if run["format"] not in range(1, FORMAT + 1):
         raise ValueError(
-            f"{url}: the run has format {run['format']}, this release reads {FORMAT}; update lightning_dopt"
+            f"{url}: the run has format {run['format']}, this release reads up to {FORMAT}; update lightning_dopt"
         )
     if "sealed" not in run:
         if secret is not None:
             raise ValueError(f"{url}: {SECRET} is set, but the run is not sealed; unset it, or start a new run")
-        return dict(run["manifest"])
+        return dict(run["manifest"], format=run["format"])
     if secret is None:
         raise ValueError(f"{url}: the run is sealed; set {SECRET} to its secret")
     seal = Seal(secret, bytes.fromhex(run["salt"]))
@@ -260,4 +342,4 @@ async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
     if manifest is None:
         raise ValueError(f"{url}: {SECRET} is not the secret of this run")
     client.envelope = seal
-    return dict(json.loads(manifest))
+    return dict(json.loads(manifest), format=run["format"])

@@ -23,6 +23,7 @@ from .joining import Reminder
 from .layout import Fragment, Layout
 from .log import MODEL, RUN, Record, at, parse_record, steps_in
 from .options import Options
+from .places import is_hosted, locate, own_copy
 from .pretrained import Lookup
 from .results import Result
 from .status import connect
@@ -34,8 +35,8 @@ def may_be_run(url: str) -> bool:
     """Return whether an address is that of a run rather than of a checkpoint; a bucket is not asked."""
     scheme, found, _ = url.partition("://")
     if found and scheme != "file":
-        return scheme in SCHEMES and not url.rstrip("/").endswith((".ckpt", ".pt"))
-    return (Path(url.removeprefix("file://")).expanduser() / RUN).is_file()
+        return scheme in (*SCHEMES, "dopt") and not url.rstrip("/").endswith((".ckpt", ".pt"))
+    return is_hosted(url) or (Path(url.removeprefix("file://")).expanduser() / RUN).is_file()
 
 
 def read_model(
@@ -44,14 +45,14 @@ def read_model(
     """Read the model of a run after its newest round. Nothing is written to the store.
 
     Args:
-        url: Address of the run. A sealed one needs ``DOPT_SECRET``.
+        url: Address of the run, its invitation, or the folder of one of its machines. A sealed one needs ``DOPT_SECRET``.
         options: See ``store_options`` of :class:`~lightning_dopt.SiteStrategy`.
         start: Creates the module as the run began with it, for pretrained weights that the store does not hold.
 
     Returns:
         ``state_dict``; ``about``, the module's description for ``dopt export``; ``step``; ``end``, the step at which the run
         will end, if it has not; and ``run_step``, which is larger than ``step`` if later rounds cannot be replayed, with the
-        reason as ``problem``.
+        reason as ``problem``. If the run does not answer, a machine's folder gives its own copy, and ``away`` says why.
 
     Raises:
         ValueError: there is no run, or it has no model yet.
@@ -59,13 +60,32 @@ def read_model(
     """
 
     async def read() -> dict[str, Any]:
-        return await model_in(*await connect(url, options), start)
+        copy = own_copy(url)
+        away = "" if copy is None else await _why_away(url, options)
+        client, run = await (connect(str(copy)) if away else connect(url, options))
+        try:
+            return await model_in(client, run, start) | {"away": away}
+        finally:
+            await client.store.close()
 
     background = Background()  # notebooks have a running event loop already
     try:
         return background.run(read())
     finally:
         background.close()
+
+
+async def _why_away(url: str, options: Mapping[str, Any] | None) -> str:
+    """Ask the store of a run once, and return why it does not have the run; nothing if it does."""
+    store = locate(url).open(options)
+    try:
+        if await store.get(MODEL) is None:
+            return f"{store.url} has no model"
+    except OSError as error:
+        return str(error)
+    finally:
+        await store.close()
+    return ""
 
 
 async def model_in(
@@ -158,11 +178,12 @@ async def _replay(member: Member, held: Mapping[Fragment, Anchor], head: Record,
     wait = Reminder(member.client.say, 10.0)
     while head.step < last:
         wait.remind(f"rounds to be replayed: step {head.step} of {last}")
+        due = member.layout.round_after(head)
         try:
-            record = parse_record(await snapshots.needed(member.client, at("rounds", member.layout.after(head.step))))
+            record = parse_record(await snapshots.needed(member.client, at("rounds", due.step)))
             if record.parent != head.digest:
                 return head, f"the round of step {record.step} builds on another history"
-            result = Result(member, record, {}, reads_only=True)
+            result = Result(member, due, record, {}, reads_only=True)
             await result.collect()
         except DamagedError as error:
             return head, str(error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
@@ -31,6 +32,8 @@ class Options:
     pace: bool = True
     timeout: float = 1800.0
     secret: str | None = field(default=None, repr=False)
+    folder: Path | None = None
+    """The machine's folder under ``dopt host`` and ``dopt join``. The site keeps a copy of the model there."""
 
     def __post_init__(self) -> None:
         for option, value in {"name": self.name, "closer": "a" if self.closer is None else self.closer}.items():

@@ -6,16 +6,17 @@ import asyncio
 import math
 from collections.abc import Mapping
 from statistics import median
+from typing import IO
 
 import torch
 from torch import Tensor
 
-from . import anchors, closing, log, trees
+from . import anchors, closing, log, snapshots, trees
 from .client import DamagedError, each
 from .closer import Member, Messages
 from .closing import Timing
 from .joining import Reminder
-from .layout import LARGEST, Fragment, Piece
+from .layout import LARGEST, Fragment, Piece, Round
 from .log import Offer, Record, at, read_record
 from .snapshots import DOWNLOADS
 
@@ -25,19 +26,23 @@ class Result:
 
     Args:
         member: This site.
-        record: Record of the round.
+        due: The round.
+        record: Its record.
         messages: The messages that this site has already; each piece is freed once it is combined.
         reads_only: Whether this site computes missing means at once and for itself, as an export does.
     """
 
-    def __init__(self, member: Member, record: Record, messages: Messages, reads_only: bool = False) -> None:
+    def __init__(
+        self, member: Member, due: Round, record: Record, messages: Messages, reads_only: bool = False
+    ) -> None:
         self.reads_only = reads_only
         self.member, self.client, self.record, self.messages = member, member.client, record, messages
-        self.pieces = member.layout.pieces(record.step)
+        self.round, self.pieces = due, due.pieces
         self.directions: dict[Fragment, Tensor] = {}
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
+        self._returned_model: list[IO[bytes] | None] = []
         self._combining = asyncio.Lock()  # a decoded piece is many times as large as its message
         self._missing = {piece.number: piece for piece in self.pieces}
 
@@ -47,10 +52,13 @@ class Result:
         Raises:
             DamagedError: an object is missing or damaged.
         """
+        if self.record.merged is not None and not self._returned_model:
+            self._returned_model = await self._model_of(self.record.merged)
         if not self.record.counted:
             return
-        for fragment in self.member.layout.due(self.record.step) if not self.directions else ():
-            self.directions[fragment] = torch.empty(fragment.numel, dtype=fragment.dtype, device="cpu")
+        if not self.directions:
+            for fragment in self.round.fragments:
+                self.directions[fragment] = torch.empty(fragment.numel, dtype=fragment.dtype, device="cpu")
         if self.record.means:
             await self._from_means()
         else:
@@ -59,15 +67,27 @@ class Result:
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
+    async def _model_of(self, offer: Offer) -> list[IO[bytes] | None]:
+        """Return the files with the model of a site that returns from training alone."""
+        if offer.site == self.member.site and (blobs := self.member.returned_models.get(offer.model)):
+            return [blob.file for blob in blobs]
+        return await snapshots.download(self.client, at(log.ALONE, offer.model, offer.site))
+
     async def apply(self, held: Mapping[Fragment, anchors.Anchor]) -> None:
-        """Take the outer steps, and free :attr:`directions`."""
+        """Take the outer steps, and free :attr:`directions`. Then average with the model of a site that returns."""
+        record = self.record
 
         def step(fragment: Fragment) -> None:
-            held[fragment].step(self.directions.pop(fragment), self.record)
+            held[fragment].step(self.directions.pop(fragment), record.is_tail, record.is_written, record.replicas)
             fragment.pieces[0].release()
 
         for fragment in list(self.directions):
             await asyncio.to_thread(step, fragment)
+        if record.merged is not None:
+            for anchor, file in zip(held.values(), self._returned_model, strict=True):
+                assert file is not None
+                with file:
+                    await asyncio.to_thread(anchor.average_with, file, record.merged.share)
 
     def _done(self, piece: Piece) -> None:
         """Free the messages of a piece, as the result takes memory only where it has been written."""
@@ -107,7 +127,7 @@ class Result:
             piece.number: len(numbers) if index is None else (index - k) % len(numbers)
             for k, piece in enumerate(self.pieces)
         }
-        timing = Timing.of(record.step_seconds * self.member.layout.period, len(numbers), None)
+        timing = Timing.of(record.step_seconds * self.round.period, len(numbers), None)
         overdue, wait = self._slowest(len(numbers)) + timing.turn, Reminder(self.client.warn)
         overdue = 0.0 if self.reads_only else overdue
         work: asyncio.Future[None] | None = None
@@ -130,7 +150,7 @@ class Result:
                     wait.remind(f"{len(self._missing)} means of step {record.step}")
                     await self._is_over(next(iter(self._missing.values())))
                 pause = timing.pause(wait.waited)
-                await (asyncio.sleep(pause) if work is None else asyncio.wait([work], timeout=pause))
+                await (self.client.store.changed(pause) if work is None else asyncio.wait([work], timeout=pause))
         finally:
             if work is not None:
                 work.cancel()
@@ -149,7 +169,7 @@ class Result:
         Raises:
             DamagedError: the mean is deleted.
         """
-        if await read_record(self.client, self.member.layout.after(self.record.step)) is None:
+        if await read_record(self.client, self.member.layout.round_after(self.record).step) is None:
             return False
         await self._read_mean(piece)
         if piece.number in self._missing:
@@ -167,7 +187,8 @@ class Result:
         async def read(index: int) -> None:
             try:
                 message = await self._message(counted[index], piece)
-                square = await asyncio.to_thread(anchors.measured, piece, message, counted[index].step)
+                offer = counted[index]
+                square = await asyncio.to_thread(anchors.measured, piece.of(offer), message, offer.step)
             except DamagedError:
                 problems[index] = log.DAMAGED
                 return
@@ -201,7 +222,7 @@ class Result:
 
         The closer has checked that norm. A site with data of its own may rightly change one piece more than others do.
         """
-        counted, period = self.record.counted, self.member.layout.period
+        counted, period = self.record.counted, self.round.period
         share = math.sqrt((piece.stop - piece.start) / sum(p.stop - p.start for p in self.pieces))
         large = closing.outsized(list(norms.values()), [min(counted[k].steps, period) for k in norms])
         limit = min(closing.NORM_LIMIT * share, 1.001)

@@ -50,4 +50,4 @@ class SnapshotWriter:
 
     async def _write(self, step: int, blobs: list[snapshots.Blob]) -> None:
         await snapshots.write(self.client, step, self.member.site, blobs)
-        await snapshots.sweep(self.client, self.member.start, self.member.layout.period)
+        await snapshots.sweep(self.client, self.member.start, self.member.layout, self.history.merges)

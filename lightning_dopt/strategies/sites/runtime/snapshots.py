@@ -15,9 +15,9 @@ from typing import IO, Any
 from . import trees
 from .anchors import IN_MEMORY, Anchor
 from .client import Client, DamagedError, each
-from .layout import LARGEST
-from .log import CONSTANTS, SITE, at, read_record, step_of, steps_in, to_json
-from .pretrained import Lookup
+from .layout import LARGEST, Layout
+from .log import ALONE, ALONE_PARTS, CONSTANTS, SITE, Record, at, read_record, step_of, steps_in, to_json
+from .pretrained import Lookup, nothing
 
 UPLOADS, DOWNLOADS = 4, 8
 """Largest numbers of concurrent uploads and downloads of large objects."""
@@ -61,8 +61,13 @@ def digest_of(chunks: Iterable[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[Blob]) -> None:
-    """Write blobs in parts below ``folder``, and their index once the store is known to have all. Closes them.
+async def blobs_of(anchors: Iterable[Anchor], warn: Callable[[str], None], lookup: Lookup = nothing) -> list[Blob]:
+    """Return the content of a snapshot of anchors, without the tensors that ``lookup`` has."""
+    return await asyncio.to_thread(lambda: [Blob.of(trees.stream(anchor.shared(lookup)), warn) for anchor in anchors])
+
+
+async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[Blob], closes: bool = True) -> None:
+    """Write blobs in parts below ``folder``, and their index once the store is known to have all. Usually ``closes`` them.
 
     Raises:
         TimeoutError: the store keeps cutting or dropping parts.
@@ -90,15 +95,15 @@ async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[B
             await asyncio.sleep(pause := min(0.2 + slept, 60.0))
             slept += pause
     finally:
-        for blob in blobs:
-            blob.file.close()
+        if closes:
+            for blob in blobs:
+                blob.file.close()
     listed = {"folder": folder, "parts": list(map(len, starts)), "sha256": [blob.digest for blob in blobs]}
     await client.decide(index, to_json(listed), alone=True)
 
 
-@asynccontextmanager
-async def downloaded(client: Client, index: str, known: Sequence[str] = ()) -> AsyncIterator[list[IO[bytes] | None]]:
-    """Within the block, files with what :func:`write_blobs` has written; ``None`` where its digest is the ``known`` one.
+async def download(client: Client, index: str, known: Sequence[str] = ()) -> list[IO[bytes] | None]:
+    """Return open files with what :func:`write_blobs` has written; ``None`` where its digest is the ``known`` one.
 
     Raises:
         DamagedError: a part is missing or damaged.
@@ -116,7 +121,15 @@ async def downloaded(client: Client, index: str, known: Sequence[str] = ()) -> A
             count(files[number].write(content))
 
         await each(read, [(k, part) for k, n in counts.items() for part in range(n)], DOWNLOADS)
-        yield [files.get(k) for k in range(len(listed["parts"]))]
+        stack.pop_all()
+    return [files.get(k) for k in range(len(listed["parts"]))]
+
+
+@asynccontextmanager
+async def downloaded(client: Client, index: str, known: Sequence[str] = ()) -> AsyncIterator[list[IO[bytes] | None]]:
+    """:func:`download`, for the time of a block."""
+    with ExitStack() as stack:
+        yield [file and stack.enter_context(file) for file in await download(client, index, known)]
 
 
 async def needed(client: Client, key: str) -> bytes:
@@ -141,9 +154,14 @@ async def load(
         DamagedError: a part is missing or damaged; the anchors stay as they are.
     """
     async with downloaded(client, at("snapshots", step, site), known) as files:
-        for anchor, file in zip(anchors, files, strict=True):
-            if file is not None:
-                await asyncio.to_thread(anchor.load_shared, file, lookup)
+        await restore(anchors, files, lookup)
+
+
+async def restore(anchors: Iterable[Anchor], files: Sequence[IO[bytes] | None], lookup: Lookup) -> None:
+    """Give anchors the state in the downloaded files of a snapshot."""
+    for anchor, file in zip(anchors, files, strict=True):
+        if file is not None:
+            await asyncio.to_thread(anchor.load_shared, file, lookup)
 
 
 async def write_constants(client: Client, site: str, content: bytes) -> None:
@@ -174,17 +192,35 @@ async def complete(client: Client, start: int) -> list[tuple[int, str]]:
     return sorted(found, reverse=True)
 
 
-async def sweep(client: Client, start: int, period: int) -> None:
+async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]) -> None:
     """Delete everything but the two newest snapshots, what replaying from the older one reads, and the records.
 
     Records stay for ever: a site that wakes up would create a deleted one again, and fork the run.
+
+    Args:
+        client: Store client of this site.
+        start: The step of the run's first record.
+        layout: Layout of the model.
+        merges: The records that have brought the model of a returning site; those whose model is deleted are removed.
     """
     steps = sorted({step for step, _ in await complete(client, start)})
     if len(steps) < 2:
         return
     older = steps[-2]
-    late = older + 1 - period  # rounds after the snapshot count offers from before it
+    late = older + 1 - layout.period  # rounds after the snapshot count offers from before it
+    if layout.fitted:
+        record = await read_record(client, older, expected=True)
+        if record is None:
+            return
+        earlier = layout.setting_after(record).earlier
+        late = min(earlier[slot] for slot in layout.slots)
     for kind, kept in (("snapshots", older), ("parts", older), ("means", older + 1), ("offers", late), ("data", late)):
         names = await client.names(kind)
         old = {step for step in steps_in(names) if step < kept}
         await client.delete([f"{kind}/{name}" for name in names if step_of(name) in old])
+    for record in [record for record in merges if record.step <= older]:
+        merges.remove(record)
+        assert record.merged is not None
+        place = record.merged.model, record.merged.site
+        parts = [f"{at(ALONE_PARTS, *place)}/{name}" for name in await client.names(at(ALONE_PARTS, *place))]
+        await client.delete([at(ALONE, *place), *parts])

@@ -17,12 +17,13 @@ class Standing:
     """Follows a site's offers through the records.
 
     Args:
-        period: Steps from one round of a fragment to its next, in which a late offer still counts.
         warn: Called with a line.
     """
 
-    def __init__(self, period: int, warn: Callable[[str], None]) -> None:
-        self.period, self.warn = period, warn
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self.warn = warn
+        self.fitted = False
+        """Whether the rounds fit themselves to the sites, so that no option helps a late one."""
         self.counted = self.late = self.missed = 0
         """Offers that were counted, those of them that were late, and the others."""
         self.dropped = 0.0
@@ -42,10 +43,19 @@ class Standing:
         self._first = self._first or offer
         if offer.samples:
             self._open[offer.step] = offer
-        self.not_finite = self.not_finite + 1 if offer.problem == log.NOT_FINITE else 0
+        if not offer.returns:
+            self.checked(offer.problem != log.NOT_FINITE, offer.name, offer.step)
+
+    def checked(self, finite: bool, name: str, step: int) -> None:
+        """Note whether the weights of the site with a name were finite in a round.
+
+        Raises:
+            FloatingPointError: they have not been for several rounds.
+        """
+        self.not_finite = 0 if finite else self.not_finite + 1
         if self.not_finite >= MISSES:
             raise FloatingPointError(
-                f"site {offer.name}, step {offer.step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
+                f"site {name}, step {step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
                 "the run; check its data, precision and learning rate"
             )
 
@@ -69,7 +79,8 @@ class Standing:
                 self._close(offer.step, bool(offer.weight), offer.step < record.step)
             elif not own and offer.number == first.number and offer.weight and offer.step > first.step:
                 self._twins += 1
-        for step in [step for step in self._open if step + self.period <= record.step]:
+        # A late offer counts only in the next round of its fragment.
+        for step in [step for step in self._open if step <= result.round.earlier]:
             self._close(step, False, True)
         if self._twins >= 2:
             raise ValueError(
@@ -89,6 +100,8 @@ class Standing:
         # After 3, 6, 12, ... misses.
         if self._in_a_row >= MISSES and (self._in_a_row // MISSES).bit_count() == 1 and not self._in_a_row % MISSES:
             advice = "its uploads come too late; the run needs a longer grace or smaller messages"
+            if self.fitted:
+                advice = "its steps or its link are too slow even for long rounds"
             self.warn(
                 f"none of its last {self._in_a_row} changes was counted, {self.dropped:.0f} samples are lost: "
                 f"{advice if late else 'they were left out'}"
@@ -100,25 +113,27 @@ class Company:
 
     Args:
         number: Number of this site.
-        period: Steps of a round. A site that has missed two has left.
+        rounds: Rounds in which all fragments are sent once. A site that has missed twice as many has left.
         say: Called with a line.
     """
 
-    def __init__(self, number: int, period: int, say: Callable[[str], None]) -> None:
-        self.number, self.period, self.say = number, period, say
+    def __init__(self, number: int, rounds: int, say: Callable[[str], None]) -> None:
+        self.number, self.rounds, self.say = number, rounds, say
+        self._records = 0
         self._seen: dict[str, int] = {}
-        """The step of the last record with each name."""
+        """The count of the last record with each name."""
 
     def settle(self, record: Record) -> None:
         """Read a record."""
+        self._records += 1
         others = [offer for offer in record.offers if offer.number != self.number and offer.problem != log.DAMAGED]
         self._tell(record, {offer.name for offer in others} - self._seen.keys(), "joined")
-        self._seen |= {offer.name: record.step for offer in others}
-        gone = {name for name, step in self._seen.items() if record.step - step >= 2 * self.period}
+        self._seen |= {offer.name: self._records for offer in others}
+        gone = {name for name, seen in self._seen.items() if self._records - seen >= 2 * self.rounds}
         ended = {offer.name for offer in others if offer.done}
         self._tell(record, gone, "left")
         self._tell(record, set() if record.last else ended, "ended")
-        self._seen = {name: step for name, step in self._seen.items() if name not in gone | ended}
+        self._seen = {name: seen for name, seen in self._seen.items() if name not in gone | ended}
 
     def _tell(self, record: Record, names: set[str], what: str) -> None:
         if names:

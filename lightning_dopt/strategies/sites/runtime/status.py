@@ -18,12 +18,18 @@ from . import stopping
 from .client import Client, DamagedError, each
 from .credentials import OPTIONS_HELP, parse_options
 from .log import MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
-from .stores import check_url, open_store
+from .places import locate, own_copy
 
 TIMEOUT = 20.0
 """Seconds for which a command repeats a failing request."""
 IDLE_SECONDS, IDLE_ROUNDS = 600.0, 10
 """After both have passed without a round, the run has no pace to forecast from."""
+SIGN_BLOCK = 512
+"""Signs that share a scale of four bytes. The codec itself cannot be asked, since it imports torch."""
+RUN_HELP = (
+    "the --dir of `dopt host` or `dopt join`; the invitation, or a file with it; "
+    "s3://, gs:// or az:// with a bucket and a path; or a shared folder"
+)
 
 
 class NoRunError(ValueError):
@@ -37,21 +43,50 @@ class _Site:
     late: int = 0
     missed: int = 0
     samples: Counter[int] = field(default_factory=Counter)
-    """By the step within a period. Each fragment has its own, and its offers count all samples again."""
+    """By the slot of the round. Each fragment has its own, and its offers count all samples again."""
+    samples_alone: int = 0
+    """What it has trained while it was cut off, and has brought back."""
     last: Offer | None = None
     seen: float = 0.0
+
+
+class _Rounds:
+    """The slot and period of each round: as the plan fixes them, or as the records have fitted them to the link."""
+
+    def __init__(self, model: Mapping[str, Any], records: Sequence[Record]) -> None:
+        self._fixed_period: int = model["period"]
+        self._slots: dict[int, int] = {}
+        self._periods: dict[int, int] = {}
+        for setting in filter(None, (record.setting for record in records)):
+            self._slots |= {step: slot for slot, step in enumerate(setting.earlier)}
+            self._slots[setting.step] = setting.slot
+            self._periods[setting.step] = setting.turn * len(setting.earlier)
+
+    def slot(self, step: int) -> int:
+        """Return a number that all rounds of the same fragments share."""
+        return self._slots.get(step, step % self._fixed_period)
+
+    def period(self, step: int) -> int:
+        """Return the steps in which all fragments are sent once, at the pace of the round at a step."""
+        return self._periods.get(step, self._fixed_period)
 
 
 async def connect(url: str, options: Mapping[str, Any] | None = None) -> tuple[Client, dict[str, Any]]:
     """Return a client of the run at an address, with the secret of the environment, and the run's manifest.
 
+    ``url`` is anything that :func:`~.places.locate` takes. Close the client's store after use.
+
     Raises:
         ValueError: there is no run, or the secret does not fit it.
     """
-    client = Client(open_store(check_url(url, "dopt"), options), TIMEOUT, lambda line: print(line, file=sys.stderr))
-    run = await open_run(client, os.environ.get(SECRET) or None)
-    if run is None:
-        raise NoRunError(f"{url}: no run of sites is there")
+    client = Client(locate(url).open(options), TIMEOUT, lambda line: print(line, file=sys.stderr))
+    try:
+        run = await open_run(client, os.environ.get(SECRET) or None)
+        if run is None:
+            raise NoRunError(f"{client.store.url}: no run of sites is there")
+    except BaseException:
+        await client.store.close()
+        raise
     return client, run
 
 
@@ -81,13 +116,14 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     end = f" of {model['end']}" if model["end"] is not None and head.reached <= model["end"] else ""
     # The last rounds lie behind the end of training, at the steps at which their fragments are due.
     snapshot = f"snapshot of step {min(snapshots[-1], head.reached)}" if snapshots else "no snapshot"
-    lines = [f"{client.store.url}: {_model(model)}"]
+    lines = [f"{client.store.url}: {_model(model, head)}"]
     lines += [f"step {head.reached}{end}, {len(steps) - 1} rounds, {state}; {snapshot}", ""]
-    lines += _table(await _sites(client, records[1:], model["period"]), _fragments(model))
+    lines += _table(await _sites(client, records[1:], _Rounds(model, records)), _fragments(model))
     if len(steps) > len(records):
         lines.append(f"counts are of the last {len(records) - 1} rounds")
     left_out = [offer for record in records for offer in record.offers if offer.problem]
     lines += [f"step {min(o.step, head.reached)}: {o.name} was left out: {o.problem}" for o in left_out[-10:]]
+    lines += [_return(record.on_time[record.returned]) for record in records if record.returned][-10:]
     return "\n".join([*lines, "", _traffic(model, records)]).rstrip()
 
 
@@ -95,12 +131,37 @@ def _fragments(model: Mapping[str, Any]) -> int:
     return sum(not fragment["buffers"] for fragment in model["fragments"])
 
 
-def _model(model: Mapping[str, Any]) -> str:
-    numbers, message = (sum(piece[kind] for piece in model["pieces"]) for kind in (0, 1))
-    return f"{numbers:,} values; a site sends {_bytes(message)} every {model['period']} steps"
+def _model(model: Mapping[str, Any], head: Record) -> str:
+    values = sum(piece[0] for piece in model["pieces"])
+    if head.setting is None:
+        return f"{values:,} values; a site sends {_bytes(_message(model))} every {model['period']} steps"
+    signs = head.setting.bits == 1
+    period = head.setting.turn * len(head.setting.earlier)
+    bits = "1 bit" if signs else f"{head.setting.bits} bits"
+    sends = f"a site sends {_bytes(_message(model, signs))} every {period} steps"
+    return f"{values:,} values; {sends}, in {bits}, as fits the link"
 
 
-async def _sites(client: Client, records: Sequence[Record], period: int) -> list[_Site]:
+def _message(model: Mapping[str, Any], signs: bool = False) -> int:
+    """Return the bytes of a site's messages for all fragments. Buffers are the last pieces, and are never sent as signs."""
+    names = [name for fragment in model["fragments"] if not fragment["buffers"] for name in fragment["names"]]
+    parameters_left = sum(math.prod(model["shapes"][name]) for name in names)
+    total = 0
+    for values, nbytes, _ in model["pieces"]:
+        if signs and parameters_left > 0:
+            total += math.ceil(values / 8) + 4 * math.ceil(values / SIGN_BLOCK)
+        else:
+            total += nbytes
+        parameters_left -= values
+    return total
+
+
+def _return(offer: Offer) -> str:
+    outcome = f"its model has counted {offer.share:.0%}" if offer.share else "it has taken the run's model"
+    return f"step {offer.reached}: {offer.name} returned from training alone; {outcome}"
+
+
+async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> list[_Site]:
     sites: dict[int, _Site] = {}
 
     async def read(number: str) -> None:
@@ -120,8 +181,11 @@ async def _sites(client: Client, records: Sequence[Record], period: int) -> list
             if offer.weight:
                 counted[offer.number].add(offer.step)
                 site.late += offer.step < record.step
-                untrained = offer.samples == 1 and offer.steps == period > 1  # the weight of an offer without work
-                site.samples[offer.step % period] += 0 if untrained else round(offer.samples)
+                # An offer without work has this weight.
+                untrained = offer.samples == 1 and offer.steps == rounds.period(offer.step) > 1
+                site.samples[rounds.slot(offer.step)] += 0 if untrained else round(offer.samples)
+            if offer is record.merged:
+                site.samples_alone += round(offer.samples_alone)
     for number, steps in counted.items():
         site, first = sites[number], min(steps, default=0)
         assert site.last is not None
@@ -135,7 +199,7 @@ def _table(sites: Sequence[_Site], fragments: int) -> list[str]:
     rows = [("site", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
     for site in sites:
         last = site.last
-        samples = max(site.samples.values(), default=0)
+        samples = max(site.samples.values(), default=0) + site.samples_alone
         counts = (site.name, str(site.counted), str(site.late), str(site.missed), f"{samples:,}")
         if last is None:
             rows.append((*counts, "", "", "", "", "never counted"))
@@ -149,12 +213,14 @@ def _table(sites: Sequence[_Site], fragments: int) -> list[str]:
 
 def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> str:
     """Estimate the bytes of changes and means in these records; per day, if the run continues."""
-    message, mean = (sum(piece[kind] for piece in model["pieces"]) / _fragments(model) for kind in (1, 2))
+    fragments = _fragments(model)
+    messages = {signs: _message(model, signs) / fragments for signs in (False, True)}
+    mean = sum(piece[2] for piece in model["pieces"]) / fragments
     up = down = 0.0
     for record in records[1:]:
-        offers, readers = len(record.counted), len(record.on_time)
-        up += offers * message + record.means * mean
-        down += offers * message + readers * mean if record.means else offers * max(readers - 1, 0) * message
+        sent, readers = sum(messages[offer.signs] for offer in record.counted), len(record.on_time)
+        up += sent + record.means * mean
+        down += sent + readers * mean if record.means else sent * max(readers - 1, 0)
     head, seconds = records[-1], records[-1].time - records[0].time
     if seconds <= 0:
         return ""
@@ -190,9 +256,9 @@ def command(name: str, words: Sequence[str]) -> str:
         ValueError: bad input.
         OSError: the store cannot be reached.
     """
-    about = "Show a run of sites." if name == "status" else "End a run of sites after its next round."
+    about = "Show a run and its machines." if name == "status" else "End a run after its next round."
     parser = _Parser(prog=f"dopt {name}", description=f"{about} A sealed run needs {SECRET}.")
-    parser.add_argument("url", help="a folder, or s3://, gs:// or az:// with a bucket and a path")
+    parser.add_argument("url", metavar="RUN", help=RUN_HELP)
     if name == "status":
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
         parser.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
@@ -205,10 +271,18 @@ def command(name: str, words: Sequence[str]) -> str:
 
     async def answer() -> str:
         client, run = await connect(given.url, parse_options(given.store_options))
-        if name == "stop" and given.undo:
-            return await stopping.undo(client)
-        if name == "status" and given.plan:
-            return str(run["plan_text"])
-        return await (status(client, run, given.rounds) if name == "status" else stop(client))
+        try:
+            if name == "stop":
+                return await (stopping.undo(client) if given.undo else stop(client))
+            if given.plan:
+                return str(run["plan_text"])
+            return await status(client, run, given.rounds)
+        finally:
+            await client.store.close()
 
-    return asyncio.run(answer())
+    try:
+        return asyncio.run(answer())
+    except OSError as error:
+        if own_copy(given.url) is None:
+            raise
+        raise OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy") from error

@@ -1,4 +1,4 @@
-"""Places that all sites can read and write: a folder, or a bucket of S3, Google Cloud Storage or Azure."""
+"""Places that all sites can read and write: a folder, a bucket of S3, Google Cloud Storage or Azure, or a host."""
 
 from __future__ import annotations
 
@@ -16,9 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from .credentials import settings
+from .host import invitation
 
 SCHEMES = ("s3", "gs", "az")
 EXTRA = "pip install obstore boto3 safetensors cryptography"
+STALL = 60.0
+"""Seconds for which a bucket may send no byte of an answer."""
+SLOW_UPLOAD = 16 << 10
+"""Bytes per second that an upload to a bucket is expected to reach, until a slower one has shown otherwise."""
+_NEVER = timedelta(days=365)  # obstore has no value that turns a timeout off
 _DENIED = re.compile(r"AccessDenied|ExpiredToken|InvalidToken|TokenRefreshRequired|AuthorizationHeaderMalformed")
 """Codes of wrong keys that come with another status than 401 or 403."""
 
@@ -37,6 +43,8 @@ class Store(ABC):
     url: str
     witness: str | None = None
     """The key of an object that is known to exist. While it is missing, the store is away."""
+    pushes = False
+    """Whether the store tells this process of new objects, so that looking for them costs no request."""
 
     @abstractmethod
     async def put(self, key: str, data: bytes) -> None:
@@ -62,25 +70,53 @@ class Store(ABC):
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete those of the objects that exist."""
 
+    async def changed(self, seconds: float) -> None:
+        """Pause between two looks at the store. One that :attr:`pushes` returns as soon as an object has appeared."""
+        await asyncio.sleep(seconds)
+
+    def silence(self) -> float | None:
+        """Return the seconds since the last sign of life from the store; ``None`` if only whole requests tell."""
+        return None
+
+    async def close(self) -> None:
+        """Release connections."""
+        return
+
 
 def check_url(url: object, owner: str) -> str:
     """Return the address of a store as text.
 
     Raises:
-        ValueError: ``url`` is neither a path nor the address of a bucket.
+        ValueError: ``url`` is neither a path nor the address of a bucket or a host.
     """
     text = os.fspath(url) if isinstance(url, str | os.PathLike) else ""
     scheme, found, rest = text.partition("://")
-    if not text or (found and (scheme not in (*SCHEMES, "file") or not rest.strip("/"))):
+    if not text or (found and (scheme not in (*SCHEMES, invitation.SCHEME, "file") or not rest.strip("/"))):
         raise ValueError(f"{owner}(url={url!r}): must be a folder, or s3://, gs:// or az:// with a bucket and a path")
     return text
 
 
 def open_store(url: str, options: Mapping[str, Any] | None = None) -> Store:
-    """Return the store at an address, without connecting to it. ``options`` are those of :class:`BucketStore`."""
+    """Return the store at an address, without connecting to it. ``options`` are those of :class:`BucketStore`.
+
+    Raises:
+        ValueError: the address is a host's, and the environment has no valid invitation.
+    """
+    if url.startswith(f"{invitation.SCHEME}://"):
+        return _open_host(url)
     if url.partition("://")[0] in SCHEMES and "://" in url:
         return BucketStore(url, options or {})
     return FolderStore(url.removeprefix("file://"))
+
+
+def _open_host(url: str) -> Store:
+    from .host.store import HostStore  # imports aiohttp, and this module
+
+    word = os.environ.get(invitation.VARIABLE)
+    if not word:
+        raise ValueError(f"{url}: a host needs its invitation; start with `dopt join`, or set {invitation.VARIABLE}")
+    address = url.partition("://")[2].rstrip("/")
+    return HostStore(invitation.Invitation.parse(word).at(address), os.environ.get("DOPT_SITE", ""))
 
 
 class FolderStore(Store):
@@ -198,6 +234,9 @@ class FolderStore(Store):
 class BucketStore(Store):
     """A path in a bucket, through ``obstore``.
 
+    A download ends only when no byte arrives. ``obstore`` does not tell how far an upload is, so the time for an upload
+    follows those of similar length: one that runs out of time is repeated with twice as much.
+
     Args:
         url: ``s3://``, ``gs://`` or ``az://``, with bucket and path.
         options: Settings of ``obstore`` and its client, such as ``endpoint`` and ``proxy_url``; its ``credential_provider``;
@@ -221,6 +260,8 @@ class BucketStore(Store):
                 f"{url}: a fork of a process that has used a bucket cannot use one; use start_method='spawn'"
             )
         self.url, self._options, self._errors = url, options, exceptions
+        self._upload_seconds: dict[int, float] = {}
+        """The time that uploads have turned out to need, by the bit length of their size."""
         self._connect()
 
     def _connect(self) -> None:
@@ -228,9 +269,10 @@ class BucketStore(Store):
 
         self._connected, found = time.monotonic(), settings(self.url, self._options)
         self._from_profile = found.from_profile
-        # The default limit of 30 s for a request would fail on slow links. A stalled upload cannot be told from a slow one.
-        reading = {"timeout": timedelta(hours=1), "read_timeout": timedelta(minutes=1)}
-        writing = {"timeout": timedelta(minutes=10)}
+        self._has_own_timeout = "timeout" in found.client
+        # The default is 30 s for a whole request. The clock of read_timeout also runs while a healthy upload is sent.
+        reading = {"timeout": _NEVER, "read_timeout": timedelta(seconds=STALL)}
+        writing = {"timeout": _NEVER}
         make: Any = from_url
         # No retries here: Client repeats requests itself.
         common = {"config": found.config, "credential_provider": found.provider, "retry_config": {"max_retries": 0}}
@@ -246,13 +288,13 @@ class BucketStore(Store):
     async def put(self, key: str, data: bytes) -> None:
         """See :class:`Store`."""
         with self._translated():
-            await self._writer.put_async(key, data, use_multipart=False)
+            await self._upload(key, data, "overwrite")
 
     async def create(self, key: str, data: bytes) -> bool:
         """See :class:`Store`."""
         with self._translated():
             try:
-                await self._writer.put_async(key, data, mode="create", use_multipart=False)
+                await self._upload(key, data, "create")
             except (self._errors.AlreadyExistsError, self._errors.PreconditionError):
                 return False
             except (self._errors.BaseError, NotImplementedError) as error:
@@ -282,10 +324,27 @@ class BucketStore(Store):
         """See :class:`Store`."""
         with self._translated():
             try:
-                await self._writer.delete_async(list(keys))
+                await self._reader.delete_async(list(keys))
             except (FileNotFoundError, self._errors.NotFoundError):  # another site deletes as well
                 for key in keys if len(keys) > 1 else ():
                     await self.delete([key])
+
+    async def _upload(self, key: str, data: bytes, mode: str) -> None:
+        upload = asyncio.ensure_future(self._writer.put_async(key, data, mode=mode, use_multipart=False))
+        if self._has_own_timeout:
+            await upload
+            return
+        size, began = len(data).bit_length(), time.monotonic()
+        seconds = max(STALL + len(data) / SLOW_UPLOAD, self._upload_seconds.get(size, 0.0))
+        try:
+            done, _ = await asyncio.wait([upload], timeout=seconds)
+        finally:
+            upload.cancel()
+        if not done:
+            self._upload_seconds[size] = 2 * seconds
+            raise OSError(f"the upload of {key} has no answer after {seconds:.0f} s; the next try gets twice the time")
+        upload.result()
+        self._upload_seconds[size] = 4 * (time.monotonic() - began)  # the next may be twice as long, and share the link
 
     @contextlib.contextmanager
     def _translated(self) -> Iterator[None]:

@@ -1,0 +1,135 @@
+"""One hosted run of a job. The sites, their messages and their models are real; the clock and the link are simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+import lightning_dopt as dopt
+from benchmarks.second_machine.jobs import Job
+from benchmarks.second_machine.runs import CLIP, model_of
+from lightning_dopt.engine.forecast.closed_form import settled
+from lightning_dopt.ladder import Rung
+from lightning_dopt.outer.ramp import inner_kind
+from lightning_dopt.strategies.sites.runtime import joining
+from lightning_dopt.strategies.sites.runtime.layout import Layout
+from lightning_dopt.strategies.sites.runtime.options import Options
+from lightning_dopt.strategies.sites.runtime.site import Site
+from tests.support.virtual_host import HostBucket, HostLink
+from tests.support.virtual_sites import Tensors
+from tests.support.virtual_store import run_virtually
+
+STEP_SECONDS = 0.25
+"""A step of the fast machine."""
+MBIT, ROUND_TRIP = 20.0, 0.05
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A machine beside the host, which is the fast one.
+
+    Attributes:
+        slower: How many times as long it takes for a sample.
+        smaller_batch: Whether it takes a batch that is as many times smaller, instead of fewer steps.
+    """
+
+    slower: float = 1.0
+    smaller_batch: bool = False
+
+    def batch_size(self, job: Job) -> int:
+        """Return its samples in each step."""
+        return max(int(job.batch_size / self.slower), 1) if self.smaller_batch else job.batch_size
+
+
+def train(job: Job, others: Sequence[Machine], rate: float, seed: int) -> dict[str, Any]:
+    """Train at a host with other machines.
+
+    Returns:
+        ``loss``, the validation loss of the final model; ``samples`` of each machine; ``seconds`` until the host has ended;
+        and ``round``, the steps of the most frequent round.
+    """
+    bucket = HostBucket()
+    machines = [_Training(job, machine, number, rate, seed) for number, machine in enumerate([Machine(), *others])]
+
+    async def story() -> None:
+        entries = [await machine.enter(bucket) for machine in machines]
+        await asyncio.gather(*(machine.train(entry) for machine, entry in zip(machines, entries, strict=True)))
+
+    run_virtually(story())
+    host = machines[0]
+    for machine in machines:
+        assert all(map(torch.equal, machine.weights.values(), host.weights.values())), "the machines' models differ"
+    return {
+        "loss": round(job.validation_loss(host.model), 4),
+        "samples": [machine.samples for machine in machines],
+        "seconds": round(host.seconds, 2),
+        "round": host.rounds.most_common(1)[0][0],
+    }
+
+
+def rung_of_fixed_ranks(job: Job) -> Rung:
+    """Return the rung that ``slow_link`` takes on two fixed ranks with the same steps and link."""
+    shapes = {name: p.shape for name, p in model_of(job, 0).named_parameters() if p.requires_grad}
+    rung = settled(dopt.plans.slow_link(), 2, shapes, dopt.Link(MBIT, 500 * ROUND_TRIP), STEP_SECONDS, 0.0)
+    assert rung is not None
+    return rung
+
+
+class _Training:
+    """The loop of one machine."""
+
+    def __init__(self, job: Job, machine: Machine, number: int, rate: float, seed: int) -> None:
+        self.job, self.machine, self.number, self.rate = job, machine, number, rate
+        self.model = model_of(job, seed)
+        self.weights = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
+        self.optimizer = job.make_optimizer(list(self.weights.values()), rate)
+        self.batches = iter(job.indices(number, 2, seed).flatten().split(machine.batch_size(job)))
+        self.plan = dopt.plans.slow_link()
+        self.samples, self.seconds = 0, 0.0
+        self.rounds: Counter[int] = Counter()
+
+    async def enter(self, bucket: HostBucket) -> joining.Entry:
+        link = HostLink(bucket, ROUND_TRIP, MBIT * 1e6 / 8) if self.number else HostLink(bucket)
+        return await joining.enter(link, Options(f"m{self.number}"), self.plan, print, f"{self.number:08x}", _ignore)
+
+    async def train(self, entry: joining.Entry) -> None:
+        layout = Layout(self.plan, {name: p.shape for name, p in self.weights.items()})
+        for fragment in layout.fragments:
+            fragment.inner = inner_kind([self.optimizer])
+        site = Site(entry, layout, Tensors({name: p.data for name, p in self.weights.items()}), self.job.steps)
+        await site.join()
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        seconds = STEP_SECONDS * self.machine.slower * self.machine.batch_size(self.job) / self.job.batch_size
+        while not site.ended:
+            site.skip()
+            await asyncio.sleep(seconds)
+            samples = self._step(site.step)
+            site.stepped(seconds)
+            site.trained(samples)
+            self.rounds[site.history.round.period] += 1
+            if site.due:
+                await site.sync()
+        await site.finish()
+        self.seconds = clock() - began
+
+    def _step(self, step: int) -> int:
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.rate * self.job.factor(step)
+        batch = next(self.batches)
+        self.optimizer.zero_grad()
+        self.job.training_loss(self.model, batch).backward()
+        nn.utils.clip_grad_norm_(self.weights.values(), CLIP)
+        self.optimizer.step()
+        self.samples += len(batch)
+        return len(batch)
+
+
+def _ignore(line: str) -> None:
+    pass

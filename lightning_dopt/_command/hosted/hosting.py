@@ -1,0 +1,81 @@
+"""``dopt host``: serve a run on one port, and train as one of its machines."""
+
+from __future__ import annotations
+
+import shlex
+
+from . import addresses
+from .folder import STARTING, Folder
+from .launcher import Launcher
+from .options import HostOptions
+from .runtime import places, server
+
+INVITATION = "invitation"
+FOUNDER = f"{places.OBJECTS}/founder"
+"""Names the only machine that may bring the first model. Without it, the first one to join does."""
+LINGER_SECONDS = 120.0
+"""Time without a sign of any unfinished machine, after which a host that has finished stops serving."""
+
+
+async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
+    """Serve until the command and the other machines have finished, or until a signal; return the exit status.
+
+    Raises:
+        ValueError: an address is not valid.
+        OSError: the port cannot be opened.
+    """
+    inside = addresses.from_inside(options.bind)
+    if options.command:
+        folder.write(FOUNDER, folder.name)
+    else:
+        (folder.path / FOUNDER).unlink(missing_ok=True)
+    service = server.Host(folder.path, options.port, options.bind)
+    service.start()
+    try:
+        place = places.Place.of(service.invitation(inside))
+        folder.remember(place, hosts=True)
+        _invite(service, options, folder, launcher)
+        if not options.command:
+            await launcher.stopped.wait()
+            return 0
+        status = await launcher.train(place)
+        if status == 0 and folder.joined.exists():  # otherwise the others may wait for its model, and never finish
+            await _linger(service, folder, launcher)
+        return status
+    finally:
+        service.stop()
+
+
+def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher: Launcher) -> None:
+    """Print the line for the other machines, and keep the invitation in the folder."""
+    try:
+        public = service.invitation(options.address or addresses.from_outside(options.bind))
+    except ValueError as error:
+        raise ValueError(f"--address {options.address}: {error}") from None
+    folder.write(INVITATION, public.word + "\n")
+    launcher.say(f"serving at {public.address}; the invitation is in {folder.typed / INVITATION}, keep it secret")
+    launcher.say("on each other machine, run:")
+    command = shlex.join(options.command) or "python train.py"
+    print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
+    if options.address is None and (advice := addresses.advice(public.host, public.port)):
+        launcher.say(advice)
+
+
+async def _linger(service: server.Host, folder: Folder, launcher: Launcher) -> None:
+    """Go on serving for the machines that have not finished; they need the last rounds."""
+    told = False
+    while not launcher.stopped.is_set():
+        silences = {name: seconds for name, seconds in service.visitors().items() if name != folder.name}
+        if not silences:
+            if told:
+                launcher.say("the other machines have finished")
+            return
+        names = ", ".join(sorted({name.removesuffix(STARTING) for name in silences}))
+        if min(silences.values()) >= LINGER_SECONDS:
+            launcher.say(f"no sign of {names} for {LINGER_SECONDS:g} s: ending; `dopt host` serves the run again")
+            return
+        if not told:
+            limit = f"or after {LINGER_SECONDS:g} s without a sign; Ctrl-C ends it now"
+            launcher.say(f"this machine has finished, and still serves {names}; that ends when they finish, {limit}")
+            told = True
+        await launcher.pause(0.2)

@@ -1,0 +1,130 @@
+"""The command lines of ``dopt host`` and ``dopt join``."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NoReturn
+
+from .runtime import invitation, log
+
+PORT = 29600
+"""The command may be torchrun, which takes 29400 or 29500 for the ranks of its own machine."""
+FOLDER = "dopt_run"
+
+_HOST = """\
+Open one encrypted port for a run, print the line with which other machines join it, and train:
+
+  dopt host -- python train.py
+
+The command trains with strategy="slow_link" on the devices of this machine. Without a command, this machine only serves.
+The same line continues the run after any stop, and the invitation stays valid.
+
+Exit status: that of the command; 2 for bad options, or if the folder or the port is in use."""
+
+_JOIN = """\
+Train as one more machine of a run, from its start or at any later time. This machine needs no open port:
+
+  dopt join INVITATION -- python train.py
+
+The command trains with strategy="slow_link" on the devices of this machine.
+
+Exit status: that of the command; 2 for bad options, a folder in use, or an invitation that does not fit the host."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of both commands."""
+
+    command: list[str]
+    dir: Path
+    name: str | None
+    address: str | None
+    restarts: int
+
+
+@dataclass(frozen=True)
+class HostOptions(Options):
+    """The options of ``dopt host``."""
+
+    port: int
+    bind: str
+
+
+@dataclass(frozen=True)
+class JoinOptions(Options):
+    """The options of ``dopt join``."""
+
+    run: str | None = field(repr=False)
+
+
+class _Parser(argparse.ArgumentParser):
+    def __init__(self, name: str, usage: str, description: str) -> None:
+        super().__init__(
+            f"dopt {name}", f"dopt {name} {usage}", description, formatter_class=argparse.RawDescriptionHelpFormatter
+        )
+        self.add_argument("--dir", type=Path, default=FOLDER, help=f"this machine's folder (default {FOLDER})")
+        self.add_argument("--name", help="this machine's name in the run (default: its host name with a random suffix)")
+        restarts = "how often a command that has crashed is started again (default 3)"
+        self.add_argument("--restarts", type=int, default=3, metavar="N", help=restarts)
+
+    def error(self, message: str) -> NoReturn:
+        raise ValueError(message)
+
+    def read(self, words: Sequence[str]) -> dict[str, Any]:
+        """Return the options before ``--``, and the ``command`` after it."""
+        cut = words.index("--") if "--" in words else len(words)
+        command = list(words[cut + 1 :])
+        given, unknown = self.parse_known_args(words[:cut])
+        if unknown and unknown[0].startswith("-"):
+            raise ValueError(f"unknown option {unknown[0]}: see {self.prog} --help")
+        if unknown:
+            raise ValueError(f"put -- before the command; usage: {self.usage}")
+        if given.restarts < 0:
+            raise ValueError(f"--restarts {given.restarts}: must be at least 0")
+        if given.name is not None and not log.NAME.fullmatch(given.name):
+            raise ValueError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
+        if command and shutil.which(command[0]) is None:
+            raise ValueError(f"{command[0]}: command not found")
+        return {"command": command, **vars(given)}
+
+
+def parse_host(words: Sequence[str]) -> HostOptions:
+    """Parse the words after ``dopt host``.
+
+    Raises:
+        ValueError: a bad option, or a command that does not exist.
+    """
+    parser = _Parser("host", "[OPTION ...] [-- COMMAND ...]", _HOST)
+    parser.add_argument("--port", type=int, default=PORT, help=f"the TCP port to open (default {PORT})")
+    address = "the address under which others reach this port (default: that of this machine's default route)"
+    parser.add_argument("--address", metavar="HOST[:PORT]", help=address)
+    bind = "the address to listen on, such as 127.0.0.1 behind a tunnel (default: all of this machine)"
+    parser.add_argument("--bind", default="", metavar="IP", help=bind)
+    options = HostOptions(**parser.read(words))
+    if not 0 < options.port < 65_536:
+        raise ValueError(f"--port {options.port}: must be from 1 to 65535")
+    return options
+
+
+def parse_join(words: Sequence[str]) -> JoinOptions:
+    """Parse the words after ``dopt join``.
+
+    Raises:
+        ValueError: a bad option, or a command that does not exist.
+    """
+    parser = _Parser("join", "[INVITATION] [OPTION ...] -- COMMAND ...", _JOIN)
+    run = (
+        f"the word that `dopt host` prints, or a file with it (default: the variable {invitation.VARIABLE}); "
+        "or s3://, gs:// or az:// with a bucket and a path; or a folder that all machines share"
+    )
+    parser.add_argument("run", nargs="?", metavar="INVITATION", help=run)
+    address = "reach the host here instead of at the invitation's address, for a mapped port or `ssh -L`"
+    parser.add_argument("--address", metavar="HOST[:PORT]", help=address)
+    options = JoinOptions(**parser.read(words))
+    if not options.command:
+        raise ValueError("add the command after --: dopt join INVITATION -- python train.py")
+    return options

@@ -1,0 +1,16 @@
+"""The modules of the sites' runtime that both commands use. Under their own names they would import torch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .. import sites
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.sites.runtime import log, places, stores
+    from lightning_dopt.strategies.sites.runtime.host import identity, invitation, server
+else:
+    log, places, stores = map(sites.runtime, ("log", "places", "stores"))
+    identity, invitation, server = map(sites.runtime, ("host.identity", "host.invitation", "host.server"))
+
+__all__ = ["identity", "invitation", "log", "places", "server", "stores"]

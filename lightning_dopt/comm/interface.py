@@ -1,0 +1,126 @@
+"""Choose the network interface of gloo on a machine whose host name stands for a loopback address.
+
+Gloo tells other ranks the address of the host name. On Debian and Ubuntu that is 127.0.1.1, which no other machine reaches.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import socket
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+VARIABLE = "GLOO_SOCKET_IFNAME"
+_CHOSEN = "_DOPT_CHOSEN_INTERFACE"
+"""Tells our choice from the user's, also in the processes that this one starts."""
+_SIOCGIFADDR = 0x8915
+
+
+def resolve(name: str) -> str | None:
+    """Return the address of a host; ``None`` if it has none, or one that only this machine reaches."""
+    try:
+        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return None
+    address = str(found[0][4][0])
+    return None if is_loopback(address) else address
+
+
+def is_loopback(address: str) -> bool:
+    """Whether an IP address stands for this machine wherever it is used."""
+    parsed = ipaddress.ip_address(address)
+    return parsed.is_loopback or parsed.is_unspecified
+
+
+def choose(target: str | None) -> None:
+    """Let gloo use the interface that leads to an address, unless the user has named one or the host name will do.
+
+    Args:
+        target: An address of the first machine; ``None`` takes the default route.
+    """
+    named = os.environ.get(VARIABLE)
+    if sys.platform != "linux" or (named and named != os.environ.get(_CHOSEN)):
+        return
+    if resolve(socket.gethostname()) is not None:
+        return
+    name = _interface_to(target) if target is not None else None
+    name = name or _default_interface()
+    if name is not None:
+        os.environ[VARIABLE] = os.environ[_CHOSEN] = name
+
+
+def choose_from_environment() -> None:
+    """Choose the interface if the launcher's variables describe a run on several machines.
+
+    This runs when the package is imported, because other libraries connect the ranks before they call any code of ours:
+    ``TrainingArguments`` of transformers, ``Accelerator``, and Lightning's own strategies.
+    """
+    main = os.environ.get("MASTER_ADDR")
+    size, local_size = os.environ.get("WORLD_SIZE", "1"), os.environ.get("LOCAL_WORLD_SIZE")
+    counted = local_size is not None
+    if not main or size == local_size:
+        return
+    if size == "1" and "NODE_RANK" not in os.environ:
+        return
+    target = resolve(main)
+    is_own_name = main != "localhost" and main.partition(".")[0] == socket.gethostname().partition(".")[0]
+    if target is not None or (counted and is_own_name):
+        choose(target)
+
+
+def is_chosen() -> bool:
+    """Whether :func:`choose` has named an interface."""
+    return _CHOSEN in os.environ
+
+
+def advertised() -> str | None:
+    """Return the address that gloo gives to other ranks; ``None`` if it is not known."""
+    named = os.environ.get(VARIABLE)
+    if named:
+        return _address_of(named.partition(",")[0])
+    return resolve(socket.gethostname()) or "127.0.0.1"
+
+
+def _interface_to(target: str) -> str | None:
+    """Return the interface with the address from which this machine reaches ``target``."""
+    family = socket.AF_INET6 if ":" in target else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as route:
+            route.connect((target, 9))  # only looks the route up; nothing is sent
+            source = route.getsockname()[0]
+    except OSError:
+        return None
+    if family == socket.AF_INET:
+        return next((name for _, name in socket.if_nameindex() if _address_of(name) == source), None)
+    digits = ipaddress.ip_address(source.partition("%")[0]).packed.hex()
+    return next((row[-1] for row in _table("if_inet6") if row[0] == digits), None)
+
+
+def _default_interface() -> str | None:
+    """Return the interface of the widest route, which is the default route if there is one."""
+    routes = [row for row in _table("route")[1:] if row[0] != "lo"]
+    if not routes:
+        return None
+    metric, mask = 6, 7
+    return min(routes, key=lambda row: (int(row[mask], 16).bit_count(), int(row[metric])))[0]
+
+
+def _address_of(name: str) -> str | None:
+    """Return the IPv4 address of an interface."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+            answer = fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))
+            return socket.inet_ntoa(answer[20:24])
+    return None
+
+
+def _table(name: str) -> list[list[str]]:
+    try:
+        return [line.split() for line in Path("/proc/net", name).read_text().splitlines()]
+    except OSError:
+        return []

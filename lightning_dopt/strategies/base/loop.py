@@ -1,0 +1,133 @@
+"""A training loop as plans and sites see it, and Lightning's Trainer as one."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from typing import Any, Protocol
+
+from torch import nn
+from torch.optim import Optimizer
+
+from lightning_dopt._utils.patch import patched
+from lightning_dopt.lightning import Trainer, rank_zero_warn
+from lightning_dopt.strategies import _private
+from lightning_dopt.strategies.base.facts import shared_facts
+
+
+class Loop(Protocol):
+    """A training loop: that of Lightning, of transformers, or of the user."""
+
+    @property
+    def module(self) -> nn.Module:
+        """The module with all weights."""
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The optimizers, without wrappers."""
+
+    @property
+    def scaler(self) -> Any:
+        """The ``GradScaler``, or ``None``."""
+
+    @property
+    def step(self) -> int:
+        """The number of complete steps of the run, with those that were skipped."""
+
+    def ends(self) -> tuple[float, float]:
+        """Return the step that the loop does not pass, and the one that its data would take it to; infinite if unknown."""
+
+    def next_save(self) -> float:
+        """Return the next step that must not be skipped."""
+
+    def skip(self, steps: int) -> None:
+        """Move :attr:`step` forward, and the schedules that follow it."""
+
+    def stop(self) -> None:
+        """End after the present step."""
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return the facts from the user's code that all ranks and sites must have in common."""
+
+    def checkpoint_of(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Return a checkpoint of these weights, with the description of the model that ``dopt export`` needs."""
+
+
+class TrainerLoop:
+    """The :class:`Loop` of ``Trainer.fit``, which documents the methods. Its steps are the Trainer's ``global_step``."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.trainer = trainer
+        self._has_skipped = False
+
+    @property
+    def module(self) -> nn.Module:
+        """The ``LightningModule``."""
+        return self.trainer.lightning_module
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The present optimizers."""
+        return list(map(_private.unwrap_optimizer, self.trainer.optimizers))
+
+    @property
+    def scaler(self) -> Any:
+        """The scaler of the precision plugin."""
+        return getattr(self.trainer.precision_plugin, "scaler", None)
+
+    @property
+    def step(self) -> int:
+        """The Trainer's ``global_step``."""
+        return self.trainer.global_step
+
+    @property
+    def in_last_batch(self) -> bool:
+        """Whether this is the last batch of the last epoch."""
+        return self.trainer.is_last_batch and self.trainer.current_epoch + 1 == self.trainer.max_epochs
+
+    def ends(self) -> tuple[float, float]:
+        """Return ``max_steps``, and Lightning's estimate."""
+        trainer = self.trainer
+        known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
+        estimate = trainer.estimated_stepping_batches if known else math.inf
+        end = trainer.max_steps if trainer.max_steps > 0 else math.inf
+        return end, estimate
+
+    def next_save(self) -> float:
+        """Return the next step at which a ``ModelCheckpoint`` saves."""
+        return _private.next_save(self.trainer)
+
+    def skip(self, steps: int) -> None:
+        """Move the Trainer's step, and the schedulers with ``interval="step"``."""
+        trainer, module = self.trainer, self.trainer.lightning_module
+        first = trainer.global_step
+        _private.skip_steps(trainer, steps)
+        for config in trainer.lr_scheduler_configs:
+            if config.reduce_on_plateau:
+                continue
+            if module.automatic_optimization and config.interval == "step":
+                with warnings.catch_warnings():
+                    warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
+                    for _ in range((first + steps) // config.frequency - first // config.frequency):
+                        module.lr_scheduler_step(config.scheduler, None)
+            elif not self._has_skipped:
+                rank_zero_warn(
+                    f"SiteStrategy: this site skips steps of the run, and {type(config.scheduler).__name__} does not follow; use "
+                    "a schedule with interval='step', or compute the rate from trainer.global_step"
+                )
+        self._has_skipped = True
+
+    def stop(self) -> None:
+        """Stop the Trainer, unless it ends anyway."""
+        trainer = self.trainer
+        if not (0 < trainer.max_steps <= trainer.global_step or self.in_last_batch):
+            trainer.should_stop = True
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return the facts of the module and the data module."""
+        return shared_facts(self.trainer)
+
+    def checkpoint_of(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Return a checkpoint as the module's own hook leaves it."""
+        with patched(self.trainer.strategy, lightning_module_state_dict=state_dict.copy):
+            return _private.dump_checkpoint(self.trainer, weights_only=True)

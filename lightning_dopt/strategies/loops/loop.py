@@ -1,0 +1,97 @@
+"""A loop of the user's, of Fabric or of transformers, as plans and sites see it."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from lightning_dopt.strategies.base.facts import facts_of
+from lightning_dopt.strategies.sites.constants import EXPORT
+
+
+@dataclass
+class UserLoop:
+    """See :class:`~lightning_dopt.strategies.base.loop.Loop`. It only notes skips and stops; the loop reads them between steps."""
+
+    module: nn.Module
+    optimizers: list[Optimizer]
+    scaler: Any
+    step: int = 0
+    total: float = math.inf
+    """The step at which the loop ends. It is known for the loops that follow :attr:`step`."""
+    periods: list[int] = field(default_factory=list)
+    """Multiples of these steps are not skipped."""
+    stopped: bool = False
+    describe: Callable[[], dict[str, Any] | None] = lambda: None
+    """Returns the description of the model for ``dopt export``."""
+
+    def ends(self) -> tuple[float, float]:
+        """Return the last step, as the limit and as the estimate."""
+        return self.total, self.total
+
+    def next_save(self) -> float:
+        """Return the next multiple of a period."""
+        return min(((self.step // period + 1) * period for period in self.periods), default=math.inf)
+
+    def skip(self, steps: int) -> None:
+        """Move the step forward."""
+        self.step += steps
+
+    def stop(self) -> None:
+        """End after the present step."""
+        self.stopped = True
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return the result of the module's ``shared_facts()``, if it has that method."""
+        return facts_of(self.module)
+
+    def checkpoint_of(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Return the weights with their description."""
+        return {"state_dict": state_dict, EXPORT: self.describe()}
+
+
+def counting_schedulers(given: Any) -> list[Any]:
+    """Return one scheduler or several as a list, without the wrappers of accelerate.
+
+    Raises:
+        ValueError: one of them does not count steps.
+    """
+    listed = given if isinstance(given, Sequence) else [given]
+    schedulers = [each.scheduler if type(each).__name__ == "AcceleratedScheduler" else each for each in listed]
+    for each in schedulers:
+        if not counts_steps(each):
+            raise ValueError(
+                f"run.steps(schedulers={type(each).__name__}): takes schedulers of torch that follow the step; call this one "
+                "yourself"
+            )
+    return schedulers
+
+
+def counts_steps(scheduler: Any) -> bool:
+    """Return whether :func:`advance` can move a scheduler."""
+    return _position(scheduler) is not None and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def advance(scheduler: Any, step: int) -> None:
+    """Move a scheduler to a step. The loop may have moved it already."""
+    missing = step - _position(scheduler)
+    if missing <= 0:
+        return
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
+        for _ in range(missing):
+            scheduler.step()
+
+
+def _position(scheduler: Any) -> Any:
+    """Return the steps that a scheduler has taken. A ``ChainedScheduler`` does not count them itself."""
+    if not hasattr(scheduler, "last_epoch") and hasattr(scheduler, "state_dict"):
+        return next((each.get("last_epoch") for each in scheduler.state_dict().get("_schedulers", ())), None)
+    return getattr(scheduler, "last_epoch", None)

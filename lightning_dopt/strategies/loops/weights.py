@@ -1,0 +1,117 @@
+"""The weights that a loop trains, under names that do not depend on ``torch.compile``."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+_COMPILED = "_orig_mod"
+"""The attribute under which the result of ``torch.compile`` holds its module."""
+
+
+def plain_name(name: str) -> str:
+    """Return the name that an entry of a state dict has without ``torch.compile``."""
+    return ".".join(part for part in name.split(".") if part != _COMPILED)
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Return the module that was given to ``torch.compile``, or the module itself."""
+    return dict(module.named_children()).get(_COMPILED, module)
+
+
+def state_of(owner: Any, left_out: Collection[str] = ()) -> Any:
+    """Return ``owner.state_dict()``. That of a module has plain names, and lacks the weights that are left out."""
+    if not isinstance(owner, nn.Module):
+        return owner.state_dict()
+    names = set(map(plain_name, left_out))
+    whole = uncompiled(owner).state_dict()
+    state = OrderedDict((plain_name(name), value) for name, value in whole.items() if not _is_within(name, names))
+    vars(state).update(vars(whole))  # the versions of the layers
+    return state
+
+
+def load_state(owner: Any, state: Any, strict: bool = True) -> None:
+    """Load the result of :func:`state_of`, whether or not a module is compiled now, and was then."""
+    if not isinstance(owner, nn.Module):
+        owner.load_state_dict(state)
+        return
+    module = uncompiled(owner)
+    names = {plain_name(name): name for name in module.state_dict(keep_vars=True)}
+    renamed = OrderedDict((names.get(plain_name(name), name), value) for name, value in state.items())
+    vars(renamed).update(getattr(state, "__dict__", {}))
+    module.load_state_dict(renamed, strict=strict)
+
+
+def _is_within(name: str, names: Collection[str]) -> bool:
+    """Return whether an entry is one of the weights, or lies below one, as the scales of a quantized weight do."""
+    parts = plain_name(name).split(".")
+    return any(".".join(parts[:length]) in names for length in range(1, len(parts) + 1))
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+class Weights:
+    """A model, and the parameters that its optimizers train besides, such as those of a loss.
+
+    Args:
+        model: The user's model.
+        optimizers: Its optimizers.
+
+    Raises:
+        ValueError: the optimizers seem to belong to another model.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        self.model = uncompiled(model)
+        held = {id(parameter): parameter for each in optimizers for parameter in parameters_of(each)}
+        own = set(map(id, self.model.parameters()))
+        self.others = [parameter for key, parameter in held.items() if key not in own]
+        self.module = self.model
+        """Holds all weights, for the plan."""
+        if not self.others:
+            return
+        named = self.model.named_parameters()
+        if name := next((name for name, p in named if p.requires_grad and id(p) not in held), None):
+            raise ValueError(
+                f"attach: an optimizer has parameters that the model lacks, and none has the model's {name!r}; make the "
+                "optimizer when the model is complete, or freeze the weights that it shall not train"
+            )
+        if not all(isinstance(each, nn.Parameter) for each in self.others):
+            raise ValueError("attach: an optimizer trains a plain tensor outside the model; make it an nn.Parameter")
+        self.module = nn.ModuleDict({"model": self.model, "others": nn.ParameterList(self.others)})
+
+    def state_dict(self, left_out: Collection[str]) -> dict[str, Any]:
+        """Return views of the weights. ``"state_dict"`` fits the user's model."""
+        state = {"state_dict": dict(state_of(self.model, left_out))}
+        return state | self.state_of_others()
+
+    def state_of_others(self) -> dict[str, Any]:
+        """Return views of the parameters outside the model, if there are any."""
+        return {"other_parameters": [each.detach() for each in self.others]} if self.others else {}
+
+    def load_state_dict(self, state: Mapping[str, Any], strict: bool) -> None:
+        """Load the result of :meth:`state_dict`."""
+        self.load_others(state)
+        load_state(self.model, state["state_dict"], strict)
+
+    def load_others(self, state: Mapping[str, Any]) -> None:
+        """Load the result of :meth:`state_of_others`.
+
+        Raises:
+            ValueError: the state has another number of them.
+        """
+        saved = state.get("other_parameters", [])
+        if len(saved) != len(self.others):
+            raise ValueError(
+                f"attach: the checkpoint has {len(saved)} parameters outside the model, and the optimizers have "
+                f"{len(self.others)}; resume with the same model and loss"
+            )
+        for parameter, values in zip(self.others, saved, strict=True):
+            parameter.detach().copy_(values)

@@ -1,0 +1,50 @@
+"""Calls the rounds of a site between Lightning's batches."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor
+
+from lightning_dopt.lightning import Callback, LightningModule, Trainer
+from lightning_dopt.strategies._private import unwrap_optimizer
+from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.base.meter import exact
+from lightning_dopt.strategies.sites.rounds import SiteRounds, count_of
+
+
+class RoundsCallback(Callback):
+    """The first callback of a site's fit, on every rank.
+
+    Args:
+        rounds: The rounds of the site.
+        loop: Their loop.
+    """
+
+    def __init__(self, rounds: SiteRounds, loop: TrainerLoop) -> None:
+        self.rounds, self.loop = rounds, loop
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        """Before the first batch of a step, skip the steps that this site has no time for."""
+        if self.rounds.active:
+            self.rounds.before_step(may_skip=pl_module.automatic_optimization)
+            self.rounds.add_samples(count_of(pl_module, batch))
+
+    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
+        """Look for weights that the forward pass has written."""
+        if self.rounds.active and pl_module.automatic_optimization:
+            self.rounds.before_update(unwrap_optimizer(optimizer))
+
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
+        """After an optimizer step, send or apply what is due."""
+        if not self.rounds.active:
+            return
+        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
+        if isinstance(loss, Tensor):
+            self.rounds.add_loss(loss, trainer.accumulate_grad_batches)  # Lightning has divided the loss
+        if self.rounds.after_step(ends=self.loop.in_last_batch):
+            pl_module.log_dict({name: exact(value) for name, value in self.rounds.numbers.items()}, on_epoch=False)
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Validate the run's model; the strategy restores this site's weights after all callbacks."""
+        self.rounds.before_validation()

@@ -1,0 +1,98 @@
+"""The order in which the machines of a hosted run read the same samples, so that none is repeated before all are read.
+
+All machines know one order of the samples, which is closed to a ring. Machine 0 reads it forwards from the start, and machine 1
+backwards. They meet when every sample has been read once, whatever their speeds, and need no message for that. Further pairs
+begin halfway between the earlier ones, so they can reach samples that were read while others are not.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._utils.random import key
+from lightning_dopt.data.sampler import PartitionSampler
+
+NOTE_EVERY = 1.0
+"""Seconds between two notes of the place that a rank has reached."""
+
+
+def shared_seed() -> int:
+    """Return the seed of the ring, which is that of ``seed_everything``."""
+    return int(os.environ.get("PL_GLOBAL_SEED", "0"))
+
+
+def order_of(number: int, size: int, shuffle: bool) -> Tensor:
+    """Return all samples in the order in which the machine with this number reads them first."""
+    ring = torch.arange(size, device="cpu")
+    if shuffle:
+        ring = torch.randperm(size, generator=torch.Generator().manual_seed(key(shared_seed())), device="cpu")
+    pair, backwards = divmod(number, 2)
+    # The reversed binary digits give 0, 1/2, 1/4, 3/4, 1/8, and so on.
+    start = int(f"{pair:b}"[::-1], 2) * size >> pair.bit_length()
+    order = ring.roll(-start)
+    return order.flip(0) if backwards else order
+
+
+class Bookmark:
+    """How far a rank has read, in passes over its samples. It is a file, so a machine that was killed continues there.
+
+    Args:
+        path: The file, which belongs to one run and one rank.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.reached = path, 0.0
+        self._starts: dict[str, float] = {}
+        self._noted = 0.0
+        with suppress(OSError, ValueError, KeyError):  # the rank then begins again, which only repeats samples
+            saved = json.loads(path.read_text())
+            self.reached, self._starts = saved["reached"], saved["starts"]
+
+    def start_of(self, step: int) -> float:
+        """Return the place of the start at a step of the run. A checkpoint names that step, and counts its batches from there."""
+        place = self._starts.setdefault(str(step), self.reached)
+        self._write()
+        return place
+
+    def move_to(self, place: float) -> None:
+        """Note that all samples before a place have been read."""
+        self.reached = max(self.reached, place)
+        if time.monotonic() - self._noted >= NOTE_EVERY:
+            self._write()
+
+    def _write(self) -> None:
+        self._noted = time.monotonic()
+        with suppress(OSError):  # a full disk is reported by the machine's copy of the model
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            new = self.path.with_suffix(".new")
+            new.write_text(json.dumps({"reached": self.reached, "starts": self._starts}))
+            new.replace(self.path)
+
+
+class FirstPassSampler(PartitionSampler):
+    """Reads its ``indices`` in their order first. With ``shuffle`` each later pass has a new order."""
+
+    bookmark: Bookmark | None = None
+
+    def continue_at(self, bookmark: Bookmark, step: int) -> None:
+        """Begin where the rank had got to when it started at this step of the run."""
+        self.bookmark = bookmark
+        self.start = round(bookmark.start_of(step) * len(self.indices))
+
+    def __iter__(self) -> Iterator[int]:
+        before = self.start + self.epoch * self.length
+        for count, index in enumerate(super().__iter__(), before + 1):
+            if self.bookmark is not None:
+                self.bookmark.move_to(count / len(self.indices))
+            yield index
+
+    def _pass(self, k: int) -> Tensor:
+        return super()._pass(k) if k else self.indices

@@ -1,0 +1,45 @@
+"""A client's copy of the host's index."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from .frames import CHANGE, RESET, Frame
+from .index import Index
+
+
+class Mirror:
+    """Shows the store as it was after one of the host's changes."""
+
+    def __init__(self) -> None:
+        self.index = Index()
+        self.epoch = ""
+        self.sequence = 0
+        self.appeared = 0
+        """Grows whenever objects have appeared."""
+        self._next: Index | None = None
+        """The whole index while it arrives."""
+
+    def begin(self) -> None:
+        """Prepare for a new feed."""
+        self._next = None
+
+    def apply(self, epoch: str, frames: Iterable[Frame]) -> bool:
+        """Take over frames of the feed, and return whether they have completed a batch."""
+        complete = False
+        for kind, change in frames:
+            if kind == RESET:
+                self._next = Index(floor=change.key)
+            elif kind != CHANGE:
+                complete = True
+                if self._next is not None:
+                    self.index, self._next = self._next, None
+                    self.epoch, self.sequence = epoch, change.sequence
+                    self.appeared += 1
+            elif self._next is not None:
+                self._next.apply(change)
+            elif change.sequence > self.sequence:  # a new feed may repeat the last changes of the one before
+                self.index.apply(change)
+                self.sequence = change.sequence
+                self.appeared += change.length is not None
+        return complete

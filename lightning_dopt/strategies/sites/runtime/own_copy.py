@@ -1,0 +1,151 @@
+"""A machine's own copy of the run's model, in the folder of ``dopt join``. It outlives the host.
+
+The copy is a run of its own in ``own/<creator of the run>``, with one snapshot and one record. So ``dopt export`` reads it like
+any run, and ``dopt host`` starts a new run from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from . import log, snapshots
+from .alone import Apart
+from .anchors import Anchor
+from .client import Client, now
+from .joining import Entry
+from .log import Record, at, parse_record, step_of, to_json
+from .pretrained import nothing
+from .snapshots import Blob
+from .stores import FolderStore
+from .tasks import Tasks
+
+EVERY = 60.0
+"""Fewest seconds between two copies during training."""
+COST = 0.02
+"""Largest part of the time that they may take."""
+_APART = "apart"
+_TIMEOUT = 10.0  # a local disk that fails does not recover
+
+
+@dataclass
+class Saved:
+    """The newest state in a copy."""
+
+    client: Client
+    model: dict[str, Any]
+    """The description of the run's model."""
+    record: Record
+    apart: Apart | None
+    """``None`` unless the machine was training alone."""
+
+    async def load(self, anchors: Iterable[Anchor]) -> None:
+        """Give anchors the saved state."""
+        await snapshots.load(self.client, self.record.step, self.record.snapshot, anchors, nothing)
+
+
+def _client(entry: Entry, folder: Path) -> Client:
+    return Client(FolderStore(folder), _TIMEOUT, entry.client.warn)
+
+
+async def saved_in(entry: Entry, folder: Path) -> Saved | None:
+    """Return the newest state in the copy of one run; ``None`` if it has none.
+
+    Raises:
+        ValueError: the copy is sealed with another secret.
+    """
+    client = _client(entry, folder)
+    if await log.open_run(client, entry.options.secret) is None:
+        return None
+    for step in reversed(log.steps_in(await client.names("rounds"))):
+        record = parse_record(await snapshots.needed(client, at("rounds", step)))
+        model = json.loads(await snapshots.needed(client, log.MODEL))
+        apart = await client.read(at(_APART, step, record.snapshot))
+        return Saved(client, model, record, None if apart is None else Apart(**json.loads(apart)))
+    return None
+
+
+async def newest(entry: Entry) -> Saved | None:
+    """Return the state that this machine has saved last, of whichever run."""
+    assert entry.options.folder is not None
+    records = sorted(entry.options.folder.glob("own/*/rounds/[0-9]*"), key=lambda path: path.stat().st_mtime)
+    return await saved_in(entry, records[-1].parents[1]) if records else None
+
+
+class OwnCopy:
+    """Keeps the copy up to date. A disk that fails costs a warning, not the run.
+
+    Args:
+        entry: This site's entry, with the folder of its launcher.
+        model: The description of the run's model.
+        tasks: Background tasks of this site.
+    """
+
+    def __init__(self, entry: Entry, model: Mapping[str, Any], tasks: Tasks) -> None:
+        assert entry.options.folder is not None
+        self.entry, self.tasks = entry, tasks
+        self.folder = entry.options.folder / "own" / model["creator"]
+        self._client = _client(entry, self.folder)
+        self._client.envelope = entry.client.envelope
+        self._due = now()
+        self._writing: asyncio.Future[None] | None = None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time for the next copy during training."""
+        return now() >= self._due and (self._writing is None or self._writing.done())
+
+    async def describe_run(self) -> None:
+        """Copy what never changes. The constants appear a little after the run's start."""
+        await self._copy([log.RUN, log.MODEL])
+        client, pause = self.entry.client, 0.5
+        while not (sites := await client.names(log.CONSTANTS)):
+            await client.store.changed(pause)
+            pause = min(2 * pause, 60.0)
+        parts = f"constant-parts/{sites[0]}"
+        await self._copy([*(f"{parts}/{name}" for name in await client.names(parts)), f"{log.CONSTANTS}/{sites[0]}"])
+
+    async def _copy(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            if not (self.folder / key).exists() and (data := await self.entry.client.read_as_stored(key)) is not None:
+                try:
+                    await self._client.store.put(key, data)
+                except OSError as error:
+                    self._warn(error)
+                    return
+
+    async def save(self, anchors: Iterable[Anchor], step: int, apart: Apart | None) -> None:
+        """Take the state of the anchors, and write it in the background."""
+        await self.wait()
+        began = now()
+        blobs = await snapshots.blobs_of(anchors, self._client.warn)
+        self._writing = self.tasks.spawn(self._write(blobs, step, None if apart is None else asdict(apart), began))
+
+    async def wait(self) -> None:
+        """Wait until the last state is on the disk."""
+        if self._writing is not None:
+            await asyncio.shield(self._writing)
+
+    async def _write(self, blobs: list[Blob], step: int, apart: Mapping[str, Any] | None, began: float) -> None:
+        client = self._client
+        site = f"{self.entry.number}-{secrets.token_hex(4)}"  # the state that is there stays whole until the record
+        try:
+            await snapshots.write(client, step, site, blobs)
+            if apart is not None:
+                await client.write(at(_APART, step, site), to_json(apart))
+            await client.write(at("rounds", step), Record(step, reached=step, snapshot=site).encode())
+            for kind in ("rounds", "snapshots", "parts", _APART):
+                names = await client.names(kind)
+                old = [name for name in names if step_of(name) != step or (kind != "rounds" and site not in name)]
+                await client.delete([f"{kind}/{name}" for name in old])
+        except OSError as error:
+            self._warn(error)
+        self._due = now() + max(EVERY, (now() - began) / COST)
+
+    def _warn(self, error: OSError) -> None:
+        self._client.warn(f"cannot keep its own copy of the model in {self.folder}: {error}")

@@ -1,0 +1,71 @@
+"""How long a site waits for a silent store, before it trains on alone."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable
+from typing import Any, TypeVar
+
+from .client import now
+from .closer import Member
+from .pace import Pace
+
+T = TypeVar("T")
+
+LONGEST_WAIT = 10.0
+"""Seconds after which a site that is cut off goes on alone, even if its rounds are longer."""
+LAST_WAIT = 120.0
+"""Seconds for which a machine under a launcher waits for a silent store, once it has nothing left to train."""
+
+
+class CutOffError(Exception):
+    """The store is silent, and the site has stopped waiting for a task, which goes on."""
+
+    def __init__(self, task: asyncio.Future[Any]) -> None:
+        self.task = task
+
+
+def may_train_alone(member: Member) -> bool:
+    """Return whether the options allow it. They may ask to wait for the others, or not to trust a single site."""
+    options = member.options
+    waits = not options.pace or options.min_sites > 1 or options.closer is not None
+    return member.format > 1 and not waits and not member.layout.robust
+
+
+class Patience:
+    """Waits for work that needs the store, and raises :class:`CutOffError` if that stays silent.
+
+    Args:
+        pace: Pace of this site, with its history.
+    """
+
+    def __init__(self, pace: Pace) -> None:
+        self.pace, self.history, self.client = pace, pace.history, pace.client
+
+    async def for_a_round(self, work: Awaitable[T]) -> T:
+        """Wait during training."""
+        return await self.for_seconds(work, min(self.pace.timing().round, LONGEST_WAIT))
+
+    async def at_the_end(self, work: Awaitable[T]) -> T:
+        """Wait after the last step. Without a launcher, requests end with an error after the option ``timeout``."""
+        return await self.for_seconds(work, math.inf if self.client.gives_up else LAST_WAIT)
+
+    async def for_seconds(self, work: Awaitable[T], seconds: float) -> T:
+        """Wait for as long as the store answers, and at least for so many seconds.
+
+        Raises:
+            CutOffError: the work goes on in the background.
+        """
+        if not may_train_alone(self.pace.member):
+            return await work
+        task, began = asyncio.ensure_future(work), now()
+        try:
+            while not task.done():
+                if self.client.is_cut_off and now() - began >= seconds and not self.history.changing:
+                    raise CutOffError(task)
+                await asyncio.wait([task], timeout=0.25)
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
+        return task.result()

@@ -1,0 +1,149 @@
+"""The way back into the run of a site that trains alone. It runs in the background, while the site goes on training.
+
+The site catches up, uploads its model, and makes an offer that names it. The record that takes this offer tells all sites to
+average the two models and their outer momenta, each weighted by the samples that only it has seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from . import log, snapshots
+from .alone import Alone, Apart
+from .anchors import IN_MEMORY
+from .client import now
+from .history import History
+from .log import Offer, Record, at
+from .sender import Sender
+
+FARTHEST = 1000
+"""Steps. If both sides have trained apart for longer, their models are not averaged: the side with fewer samples is dropped."""
+STALE = 0.1
+"""If the link fails again, and the site meanwhile adds this part to the samples of the uploaded model, it uploads a new one."""
+
+
+def share_of(apart: Apart, step: int, head: Record) -> tuple[float, str]:
+    """Return the weight of a returning site's model in the average with the run's, and the reason if one side is dropped."""
+    others = max(head.samples - apart.shared, 0.0)
+    if apart.samples <= 0.0:
+        return 0.0, ""
+    if min(step, head.reached) - apart.step <= FARTHEST:
+        return apart.samples / (apart.samples + others), ""
+    reason = f"both sides have trained apart for more than {FARTHEST:,} steps, and the one with fewer samples gives way"
+    return float(apart.samples > others), reason
+
+
+class Reunion:
+    """Brings the model of a site that trains alone back into the run.
+
+    Args:
+        alone: The site's own rounds.
+        sender: Sender of the site.
+        step: Returns the step that the site has reached.
+        end: Returns the step at which it ends.
+    """
+
+    def __init__(self, alone: Alone, sender: Sender, step: Callable[[], int], end: Callable[[], float]) -> None:
+        self.alone, self.sender, self.step, self.end = alone, sender, step, end
+        self.history: History = sender.history
+        self.member, self.client = sender.member, sender.client
+        self._began = now()
+
+    async def run(self, unfinished: Awaitable[object] | None) -> None:
+        """Return when the run has this site's work, or will do without it.
+
+        Args:
+            unfinished: What the site was waiting for when it gave up. It moves the history on once the store answers.
+        """
+        if unfinished is not None:
+            await unfinished
+        while not await self._attempt():
+            pass
+
+    async def _attempt(self) -> bool:
+        """Return ``False`` if the link has failed again meanwhile, so that the site has a newer model to bring."""
+        self.sender.pace.falls_behind()
+        await self.history.catch_up()
+        alone, head = self.alone, self.history.head
+        if self._is_over(head):
+            self._say_dropped("the run has ended meanwhile")
+            return True
+        share, reason = share_of(alone.apart, self.step(), head)
+        if share and self._takes_too_long():
+            share, reason = 0.0, "its model would take longer to upload than it has trained alone"
+        if not share:
+            self._say_dropped(reason)
+            if self.step() > self.history.round.following:  # else it would wait for the run to get to its step
+                await self._offer(Offer(self.member.site, self.member.options.name, 0, returns=True), lambda: False)
+            return True
+        return await self._bring_model()
+
+    def _is_over(self, head: Record) -> bool:
+        return self.history.stopped or (head.last and head.reached >= self.end())
+
+    def _takes_too_long(self) -> bool:
+        """Return whether the site would lose more by returning than by giving up: what it trains during the upload is lost."""
+        nbytes = self.member.layout.snapshot_bytes
+        return nbytes > IN_MEMORY and nbytes * self.sender.pace.byte_seconds > now() - self._began
+
+    async def _bring_model(self) -> bool:
+        alone, member = self.alone, self.member
+        async with alone.stepping:
+            blobs = await snapshots.blobs_of(alone.anchors.values(), self.client.warn)
+            samples, unheard = alone.apart.samples, alone.unheard
+        # A second attempt must not replace a model that a record may name.
+        model = max([self.history.head.step, *(step + 1 for step in member.returned_models)])
+        member.returned_models = {model: blobs}
+        index, folder = at(log.ALONE, model, member.site), at(log.ALONE_PARTS, model, member.site)
+        await snapshots.write_blobs(self.client, index, folder, blobs, closes=False)
+
+        def is_stale() -> bool:
+            return alone.unheard - unheard > STALE * samples
+
+        offer = Offer(member.site, member.options.name, 0, returns=True, model=model, samples_alone=samples)
+        await self._offer(offer, is_stale)
+        member.returned_models = {model: []}
+        return not is_stale()
+
+    async def _offer(self, offer: Offer, is_stale: Callable[[], bool]) -> None:
+        """Make the offer in each round, until a record takes it."""
+        history, site = self.history, self.member.site
+        while True:
+            await history.catch_up()
+            head = history.head
+            if self._is_over(head):
+                self._say_dropped("the run has ended meanwhile")
+                return
+            if is_stale():
+                return
+            share, reason = share_of(replace(self.alone.apart, samples=offer.samples_alone), self.step(), head)
+            present = replace(
+                offer,
+                step=history.round.step,
+                reached=self.step(),
+                share=share,
+                samples_alone=offer.samples_alone if share else 0.0,
+                parent=head.digest,
+                fingerprint=history.fingerprint(),
+            )
+            record, result = await self.sender.round(present, {})
+            await history.apply(record, result)
+            if record.returned == site:
+                self._say_returned(present, reason)
+                return
+            await asyncio.sleep(0)
+
+    def _say_returned(self, offer: Offer, reason: str) -> None:
+        if not offer.share:
+            self._say_dropped(reason)
+        elif reason:
+            self.client.warn(f"is back at step {offer.reached}, and its model replaces that of the others: {reason}")
+        else:
+            self.client.say(f"is back at step {offer.reached}; its model counts {offer.share:.0%} in the run's")
+
+    def _say_dropped(self, reason: str) -> None:
+        if reason and self.alone.apart.samples > 0.0:
+            steps = self.step() - self.alone.apart.step
+            self.client.warn(f"is back, and takes the run's model; its {steps:,} steps alone are dropped: {reason}")

@@ -1,0 +1,114 @@
+"""The steps by which a site gets its first model: from the run, from its own copy, or from its time alone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from . import joining, log, own_copy, stopping
+from .alone import Alone, Apart
+from .closer import Member
+from .closing import BEATING_SITES
+from .heartbeats import Heartbeats
+from .history import History
+from .joining import Entry
+from .live import Live, tensors_of
+from .own_copy import Saved
+
+_JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading the model
+
+
+async def copy_to_host(entry: Entry, description: dict[str, Any]) -> Saved | None:
+    """Return this machine's copy of a run that it had joined, if it now hosts one that has no model yet.
+
+    Raises:
+        ValueError: the copy is of a model with another ``description``.
+    """
+    if entry.founder != entry.options.name or await entry.client.names("rounds"):
+        return None
+    saved = await own_copy.newest(entry)
+    if saved is None or saved.record.step <= description["start"]:
+        return None
+    try:
+        joining.check_model(saved.client, saved.model, description)
+    except ValueError as error:
+        raise ValueError(f"{error}; to host a new run, take another folder with --dir") from None
+    entry.client.say(
+        f"hosts the run that it had joined, from its own copy of step {saved.record.step}; a new run needs another --dir"
+    )
+    return saved
+
+
+async def load_run(history: History, heartbeats: Heartbeats, created: bool) -> None:
+    """Load the run's anchors. Fitted rounds grow meanwhile, or a slow link could never catch up with them."""
+    member = history.member
+    heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
+    beating = asyncio.ensure_future(heartbeats.beat(lambda: 0, lambda: _JOINING_BEAT, lambda: heartbeats.is_behind))
+    try:
+        await history.begin(created)
+    finally:
+        beating.cancel()
+    if history.head.stopped and not await stopping.is_requested(history.client):
+        history.continues = history.head
+
+
+async def resume_alone(
+    history: History, live: Live, run: str, step: int, own: Mapping[str, Any] | None
+) -> Alone | None:
+    """Take up training alone again, if this site was further than the run is when it ended.
+
+    Otherwise the run may have this work already, and has as many steps in any case.
+
+    Args:
+        history: History of this site, with the run's present model.
+        live: The live tensors. They get the model that this site had.
+        run: The token of the run's creator.
+        step: The step of the checkpoint that this site resumes from.
+        own: The site's state in that checkpoint.
+    """
+    member, reached = history.member, history.head.reached
+    saved = None
+    if member.options.folder is not None:
+        saved = await own_copy.saved_in(member, member.options.folder / "own" / run)
+    if saved is not None and saved.apart is not None and saved.record.step >= max(step, reached + 1):
+        apart = saved.apart
+        step = saved.record.step
+        anchors = await live.as_anchors(sends=False)
+        await saved.load(anchors.values())
+    elif own is not None and own.get("apart") is not None and step > reached:
+        apart = Apart(**own["apart"])
+        anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
+        for fragment, anchor in anchors.items():  # the checkpoint has the weights, but no outer momentum
+            anchor.values.copy_(await live.read(fragment))
+    else:
+        return None
+    history.client.say(f"continues from step {step}, up to which it had trained alone")
+    await live.weights.write(tensors_of(anchors))
+    return Alone(member.layout, anchors, apart, step)
+
+
+async def continue_in_run(history: History, live: Live, step: int, own: Mapping[str, Any] | None) -> None:
+    """Give the live tensors the anchors, or the values of a checkpoint at ``step`` if the run has not moved since.
+
+    Raises:
+        ValueError: the checkpoint is ahead of the run.
+    """
+    if step > history.round.following:
+        raise ValueError(
+            f"{history.client.store.url}: the checkpoint is of step {step}, but the run is at step {history.head.reached}; "
+            "leave the checkpoint out, or start a new run from it at another address"
+        )
+    if own is None or own["head"] != history.head.digest:
+        await live.weights.write(tensors_of(history.anchors))
+        return
+    for anchor, saved in zip(history.anchors.values(), own["fragments"], strict=True):
+        await live.load(anchor, saved)
+
+
+async def withdraw_goodbyes(member: Member) -> None:
+    """Delete the notes that this site has ended, from its earlier starts."""
+    ended = set(filter(log.SITE.fullmatch, await member.client.names(log.ENDED)))
+    own = {site for site in ended if log.number_of(site) == member.number}
+    await member.client.delete([f"{log.ENDED}/{site}" for site in sorted(own)])
+    member.ended_before = ended - own

@@ -1,0 +1,163 @@
+"""The README's job with ``dopt host`` and ``dopt join``, behind NAT: train, kill a machine, let it return, export, generate.
+
+It needs nothing of the checkout, so that it also tests the installed wheel from an empty folder.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+pytestmark = [pytest.mark.pretrained, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+DOPT = [sys.executable, "-m", "lightning_dopt_command"]
+LINK = ["slow", "--mbit=20", "--ms=20", "--nat", "--open=29600", "--disks=disks"]
+CANNOT_MAKE_NODES = 125
+MODEL = "distilbert/distilgpt2"
+STEPS = 64
+
+# It holds each machine until the other has done its part, however fast they are. EVENTS is a folder that both see.
+WITNESS = """
+import os, time
+from pathlib import Path
+from lightning.pytorch import Callback
+
+events, life = Path(os.environ["EVENTS"]), os.environ["LIFE"]
+
+def until(name):
+    while not (events / name).exists():
+        time.sleep(0.05)
+
+class Witness(Callback):
+    steps = 0
+
+    def on_train_batch_start(self, *_):
+        (events / f"{life} trains").touch()
+
+    def on_train_batch_end(self, trainer, *_):
+        self.steps += 1
+        with open(events / f"{life} steps", "a") as file:
+            print(trainer.global_step, file=file)
+        if life == "host" and self.steps == 1:
+            until("first trains")
+        if life == "host" and self.steps == 32:
+            until("second trains")
+        if life == "first" and self.steps == 16:
+            (events / "power cut").touch()
+            until("never")
+"""
+
+# What a person does at each machine. Of the variables that `dopt slow` sets for ranks, none is left.
+PERSON = """
+import os, subprocess, sys, time
+from pathlib import Path
+
+events, dopt, fit = Path(os.environ["EVENTS"]), [sys.executable, "-m", "lightning_dopt_command"], sys.argv[1:]
+of_ranks = ("RANK", "WORLD_SIZE", "MASTER_", "TORCHELASTIC", "SOCKET_IFNAME", "_DOPT")
+plain = {name: value for name, value in os.environ.items() if not any(part in name for part in of_ranks)}
+
+def start(life, *words):
+    with open(events / f"{life} log", "w") as log:
+        return subprocess.Popen([*dopt, *words, "--", *fit], env=plain | {"LIFE": life}, stdout=log, stderr=log)
+
+def until(path, launcher=None):
+    while not path.exists():
+        if launcher is not None and launcher.poll() is not None:
+            sys.exit(f"ended before {path.name}")
+        time.sleep(0.05)
+
+if os.environ["RANK"] == "0":
+    os.chdir("alice")
+    host = start("host", "host")
+    until(Path("dopt_run/invitation"), host)
+    (events / "letter").write_text(Path("dopt_run/invitation").read_text())
+    (events / "letter").rename(events / "invitation")
+    sys.exit(host.wait())
+os.chdir("bob")
+until(events / "invitation")
+join = ["join", (events / "invitation").read_text().strip()]
+first = start("first", *join)
+until(events / "power cut", first)
+first.kill()
+first.wait()
+sys.exit(start("second", *join).wait())
+"""
+
+
+def dopt(folder: Path, *words: str) -> str:
+    return subprocess.run([*DOPT, *words], cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def train(root: Path, events: Path) -> list[int]:
+    """Return the bytes that each machine has sent."""
+    fit = f"fit -c finetune.yaml --model.name {MODEL} --model.lora 8 --data.path chats.jsonl --data.batch_size 2"
+    fit += f" --trainer.max_steps {STEPS} --trainer.accelerator cpu --data.max_val 4 --model.samples 0"
+    fit += " --trainer.callbacks.every_n_train_steps 12 --trainer.callbacks+=witness.Witness"
+    command = [*DOPT, *LINK, "--report=link.json", "--timeout=1500", "--grace=10", "--"]
+    command += [sys.executable, "-c", PERSON, *DOPT, *fit.split()]
+    done = subprocess.run(command, cwd=root, env=os.environ | {"OMP_NUM_THREADS": "1", "EVENTS": str(events)})
+    assert done.returncode == 0, "\n".join(f"{log.name}:\n{log.read_text()}" for log in events.glob("* log"))
+    return json.loads((root / "link.json").read_text())["sent"]
+
+
+def test_chats(tmp_path: Path) -> None:
+    peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
+    trial = subprocess.run([*DOPT, *LINK, "--", "true"], cwd=tmp_path, capture_output=True, text=True)
+    if trial.returncode == CANNOT_MAKE_NODES:
+        pytest.skip(trial.stderr.strip())
+    base = transformers.AutoModelForCausalLM.from_pretrained(MODEL).eval()  # the machines cannot download
+    transformers.AutoTokenizer.from_pretrained(MODEL)
+    host, home, events = tmp_path / "disks/node0/alice", tmp_path / "disks/node1/bob", tmp_path / "events"
+    events.mkdir()
+    for folder in (host, home):
+        folder.mkdir()
+        (folder / "witness.py").write_text(WITNESS)
+        dopt(folder, "recipes", "copy", "llm/finetune")
+
+    sent = train(tmp_path, events)
+
+    steps = {life: list(map(int, (events / f"{life} steps").read_text().split())) for life in ("host", "second")}
+    for taken in steps.values():
+        assert taken == sorted(set(taken))  # none is repeated; the slower machine may leave some out
+        assert taken[-1] == STEPS
+    assert steps["second"][0] > 1  # it has continued the run
+    assert max(sent) < 4 * base.num_parameters() / 10  # the pretrained weights never travel
+    assert "dopt export dopt_run my_model" in (events / "host log").read_text()
+    assert "dopt export dopt_run my_model" in (events / "second log").read_text()
+    assert "no sign of" not in (events / "host log").read_text()
+    status = dopt(host, "status", "dopt_run")
+    assert f"step {STEPS} of {STEPS}" in status
+    rows = [line.split() for line in status.splitlines() if line.startswith("node")]
+    assert [row[0].partition("-")[0] for row in rows] == ["node0", "node1"]  # it has returned under its name
+    assert all(int(row[1]) > 0 for row in rows)
+
+    word = (events / "invitation").read_bytes().strip()
+    written = [path for path in home.rglob("*") if path.is_file()] + [events / "first log", events / "second log"]
+    assert [path.name for path in written if word in path.read_bytes()] == ["machine.json"]
+
+    dopt(host, "export", "dopt_run", "my_model")
+    assert "own copy" in dopt(home, "export", "dopt_run", "my_model")  # the host has ended
+    exported = [peft.load_peft_weights(str(folder / "my_model")) for folder in (host, home)]
+    torch.testing.assert_close(*exported)
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained(host / "my_model")
+    chats = [json.loads(line)["messages"] for line in (host / "chats.jsonl").read_text().splitlines()[:4]]
+    texts = [tokenizer(tokenizer.apply_chat_template(chat, tokenize=False), return_tensors="pt") for chat in chats]
+
+    def total_loss(model: torch.nn.Module) -> float:
+        with torch.no_grad():
+            return sum(float(model(**text, labels=text.input_ids).loss) for text in texts)
+
+    before = total_loss(base)
+    tuned = peft.PeftModel.from_pretrained(base, host / "my_model").eval()
+    assert total_loss(tuned) < before
+    question = tokenizer.apply_chat_template(chats[0][:-1], tokenize=False, add_generation_prompt=True)
+    prompt = tokenizer(question, return_tensors="pt")
+    answer = tuned.generate(**prompt, max_new_tokens=12, do_sample=False)[0, prompt.input_ids.shape[1] :]
+    assert tokenizer.decode(answer, skip_special_tokens=True).strip()
