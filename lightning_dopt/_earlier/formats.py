@@ -2,6 +2,7 @@
 
 Format 0 is that of a74730a, 1 that of 0f58a2f, 2 that of 0.1.0. States have an entry ``format`` from 2 on.
 From 3 on, the file of a rank may refer to tensors in other files of its save. From 4 on, ``slow_link`` has its isotropic rule.
+From 5 on, that rule takes the roles of parameters from their modules.
 To change a state, raise :data:`FORMAT`, and add a step to :data:`_STEPS`.
 """
 
@@ -15,7 +16,7 @@ from typing import Any
 from lightning_dopt._earlier import table
 from lightning_dopt._utils.identity import identity, parsed
 
-FORMAT = 4
+FORMAT = 5
 
 State = dict[str, Any]
 
@@ -154,6 +155,7 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
         "privacy": _privacy_1,
         "push": partial(_texts_as_data, ("codec",)),
     },
+    {},
     {},
     {},
 ]
