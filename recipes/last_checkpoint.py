@@ -14,6 +14,8 @@ from lightning_dopt.strategies.processes.stop_signal import TERMINATED
 from lightning_dopt.strategies.resume import has_stages
 from lightning_dopt.tools import check_int
 
+from .length import WholeRun
+
 
 class LastCheckpoint(ModelCheckpoint):
     """Writes ``last.ckpt`` every few steps, after SIGTERM, and when training ends.
@@ -72,7 +74,9 @@ class LastCheckpoint(ModelCheckpoint):
             raise SIGTERMException
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Save the final model."""
+        """Save the final model, with its own validation loss: the module's hook would come too late for that."""
+        if isinstance(pl_module, WholeRun):
+            pl_module.validate_final_model()
         self._save(trainer)
 
     def _save(self, trainer: Trainer) -> None:

@@ -1,8 +1,10 @@
-"""The length of a run of a recipe for fine-tuning, and the validation of its final model."""
+"""The length of a run of a recipe for fine-tuning, and the validation of its first and its final model."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import json
+import math
+from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from typing import Any
 
@@ -11,8 +13,8 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_dopt.callbacks import DifferentialPrivacy
-from lightning_dopt.lightning import CombinedLoader, LightningModule, Trainer
-from lightning_dopt.strategies import ReplicaStrategy
+from lightning_dopt.lightning import CombinedLoader, LightningModule, Trainer, rank_zero_info
+from lightning_dopt.strategies import ReplicaStrategy, export
 from lightning_dopt.tools import check_int
 
 from .sites import can_compare
@@ -23,6 +25,9 @@ class WholeRun(LightningModule):
 
     A recipe's file cannot give its length to the Trainer, which ends at the lower of ``max_epochs`` and ``max_steps``: the
     length that the user adds would lose.
+
+    With ``num_sanity_val_steps=-1`` the sanity check is a whole validation before training, and its result is kept and logged.
+    Lightning skips it on a resume, and restores the random generators after it.
 
     Args:
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
@@ -37,6 +42,10 @@ class WholeRun(LightningModule):
         self._before_the_end: tuple[bool, int | None] | None = None
         self._validated: list[float] | None = None
         """Norms of the weights in the validation after the last batch, if the strategy may still change them."""
+        self.initial_metrics: dict[str, float] = {}
+        """The result of the validation before training, also after a resume; empty if there was none."""
+        self._last_metrics: dict[str, dict[str, float]] = {}
+        """The result of the last validation, under its step."""
 
     @property
     def trainer(self) -> Trainer:
@@ -71,6 +80,24 @@ class WholeRun(LightningModule):
             self._restore_trainer()
             self._validated = self._norms() if self._ends_with_round() else None
 
+    def on_validation_end(self) -> None:
+        """Keep the metrics for the model card. Those of a private run must not be published."""
+        trainer = self.trainer
+        if trainer.state.fn != "fit" or self._is_private():
+            return
+        metrics = {name: float(value) for name, value in trainer.callback_metrics.items() if name.startswith("val/")}
+        if not trainer.sanity_checking:
+            self._last_metrics = {str(trainer.global_step): metrics}
+        elif trainer.num_sanity_val_steps == math.inf and not trainer.global_step:
+            self.initial_metrics = metrics
+
+    def on_train_start(self) -> None:
+        """Log the validation before training, unless this machine has joined a run that is further."""
+        if self.initial_metrics and not self.trainer.global_step:
+            self.trainer.callback_metrics.update({k: torch.tensor(v) for k, v in self.initial_metrics.items()})
+            for logger in self.trainer.loggers:
+                logger.log_metrics(dict(self.initial_metrics), step=0)
+
     def on_train_epoch_end(self) -> None:
         """Restore the Trainer, if there was nothing to validate on."""
         self._restore_trainer()
@@ -82,7 +109,11 @@ class WholeRun(LightningModule):
             self._before_the_end = None
 
     def on_train_end(self) -> None:
-        """Validate again if the last round has changed the model since.
+        """See :meth:`validate_final_model`."""
+        self.validate_final_model()
+
+    def validate_final_model(self) -> None:
+        """Validate again if the last round has changed the model since. Collective.
 
         Lightning's loop cannot do it: the strategy's hooks would swap in the mean of replicas that have ended.
         """
@@ -90,7 +121,9 @@ class WholeRun(LightningModule):
         if validated is None or not trainer.strategy.reduce_boolean_decision(validated != self._norms(), all=False):
             return
         loader = CombinedLoader(trainer.val_dataloaders).flattened[0]
-        batches = map(trainer.strategy.batch_to_device, islice(loader, int(trainer.num_val_batches[0])))
+        rank_zero_info("The last round has changed the model: validating it again")
+        with torch.random.fork_rng(devices=[]):  # a loader draws a seed, and the run may be extended later
+            batches = map(trainer.strategy.batch_to_device, islice(loader, int(trainer.num_val_batches[0])))
         modes = {module: module.training for module in self.modules()}
         self.eval()
         with torch.no_grad(), trainer.precision_plugin.forward_context():
@@ -98,8 +131,10 @@ class WholeRun(LightningModule):
         for module, mode in modes.items():
             module.training = mode
         trainer.callback_metrics.update(metrics)
+        values = {name: float(value) for name, value in metrics.items()}
+        self._last_metrics = {str(trainer.global_step): values}
         for logger in trainer.loggers:
-            logger.log_metrics({name: float(value) for name, value in metrics.items()}, step=trainer.global_step - 1)
+            logger.log_metrics(dict(values), step=trainer.global_step - 1)
 
     def validation_metrics(self, batches: Iterable[Any]) -> dict[str, Tensor]:
         """Return what a validation logs, for the batches of all ranks. Collective."""
@@ -107,9 +142,41 @@ class WholeRun(LightningModule):
 
     def _ends_with_round(self) -> bool:
         """Check for replicas, which apply their last round after the last validation. A private run may not send more."""
+        trainer = self.trainer
+        return isinstance(trainer.strategy, ReplicaStrategy) and can_compare(trainer) and not self._is_private()
+
+    def _is_private(self) -> bool:
         trainer: Any = self.trainer
-        private = any(isinstance(callback, DifferentialPrivacy) for callback in trainer.callbacks)
-        return isinstance(trainer.strategy, ReplicaStrategy) and can_compare(trainer) and not private
+        return any(isinstance(callback, DifferentialPrivacy) for callback in trainer.callbacks)
+
+    def _card(self, task: str, base: str | None, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the facts of the model card, as JSON values.
+
+        Args:
+            task: As the hub names it.
+            base: The model that the weights began with.
+            options: The arguments of the module; ``None`` stands for a default.
+        """
+        trainer: Any = self._trainer
+        if trainer is None:
+            return {"task": task, "base": base}
+        shown = {f"--model.{name}": value for name, value in options.items() if value is not None}
+        if trainer.optimizers and "lr" in trainer.optimizers[0].defaults:
+            shown.setdefault("--model.lr", trainer.optimizers[0].defaults["lr"])
+        shown["--trainer.strategy"] = type(trainer.strategy).__name__
+        shown["--trainer.precision"] = trainer.precision
+        shown["--trainer.accumulate_grad_batches"] = trainer.accumulate_grad_batches
+        metrics = {"0": self.initial_metrics} | self._last_metrics
+        card: dict[str, Any] = {"task": task, "base": base, "options": shown}
+        card["metrics"] = {step: values for step, values in metrics.items() if values}
+        if hasattr(trainer.datamodule, "card_facts") and not self._is_private():
+            card["data"] = trainer.datamodule.card_facts()
+        return dict(json.loads(json.dumps(card, default=str)))
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Take over the first and the last validation of the run."""
+        self._last_metrics = dict(checkpoint.get(export.KEY, {}).get("card", {}).get("metrics", {}))
+        self.initial_metrics = self._last_metrics.pop("0", {})
 
     def _norms(self) -> list[float]:
         tensors = chain((p for p in self.parameters() if p.requires_grad), self.buffers())

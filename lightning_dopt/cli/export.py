@@ -28,6 +28,8 @@ def export(words: Sequence[str]) -> str:
             trust=given.trust,
             start=start,
             store_options=options,
+            merge=given.merge,
+            base=given.base,
         )
     except ModuleNotFoundError as error:
         raise ImportError(f"needs {error.name}: pip install transformers peft safetensors timm") from error
@@ -55,6 +57,10 @@ def _parser() -> OneLine:
         help="a file, the folder of a sharded checkpoint, or an address such as s3://...; or a run, as for `dopt status`",
     )
     parser.add_argument("folder", help="where to write the model")
+    parser.add_argument(
+        "--merge", action="store_true", help="write a whole model from LoRA; also takes an exported adapter"
+    )
+    parser.add_argument("--base", help="with --merge: the adapter's base model, if it has moved")
     parser.add_argument("--overwrite", action="store_true", help="replace a model in the folder; other files stay")
     parser.add_argument("--trust", action="store_true", help="also load a checkpoint with objects that may run code")
     parser.add_argument(

@@ -1,7 +1,7 @@
 # Fine-tune a model of transformers to classify your texts or pairs of texts, whole or with LoRA.
 # Command:   dopt fit -c llm/classify --model.name distilbert/distilbert-base-uncased --data.path reviews.csv
 # Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --trainer.callbacks.dirpath FOLDER starts another one
+# Stopped:   the same command continues the run; --name NAME starts another one
 # Export:    dopt export runs/llm_classify/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU
 # Expected:  val/loss falls, and val/acc and val/f1 rise
@@ -12,7 +12,7 @@ trainer:
   accelerator: auto
   devices: auto
   strategy: slow_link
-  num_sanity_val_steps: 0
+  num_sanity_val_steps: -1  # one whole validation before training; 0 skips it
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger

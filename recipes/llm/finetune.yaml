@@ -2,7 +2,7 @@
 # Command:   dopt fit -c llm/finetune --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
 #            (in a clone also: dopt fit -c recipes/llm/finetune.yaml)
 # Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --trainer.callbacks.dirpath FOLDER starts another one
+# Stopped:   the same command continues the run; --name NAME starts another one
 # Export:    dopt export runs/llm_finetune/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
 # Expected:  val/loss falls, and the samples at the end answer in the style of the data
@@ -13,7 +13,7 @@ trainer:
   accelerator: auto
   devices: auto
   strategy: slow_link
-  num_sanity_val_steps: 0
+  num_sanity_val_steps: -1  # one whole validation before training; 0 skips it
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger

@@ -179,6 +179,7 @@ class Pretraining(CausalLM):
         super().on_save_checkpoint(checkpoint)
         about = checkpoint[export.KEY]
         del about["start"]
+        about["card"]["options"]["--model.name"] = about["card"].pop("base")  # it has given the architecture only
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LowRank):
                 about["low_rank"] = callback.state_dict()["options"]

@@ -1,7 +1,7 @@
 # Pre-train the architecture of a causal language model from random weights, on your texts.
 # Command:   dopt fit -c llm/pretrain --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path texts --model.tokens 2B
 # Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run, also with more --model.tokens; --trainer.callbacks.dirpath FOLDER starts another one
+# Stopped:   the same command continues the run, also with more --model.tokens; --name NAME starts another one
 # Export:    dopt export runs/llm_pretrain/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine; on a CPU add --model.layers 2 --model.width 128 --data.context 128 --model.tokens 1M
 # Expected:  val/loss falls from the logarithm of the vocabulary, and once more in the last fifth of the run
@@ -13,7 +13,7 @@ trainer:
   devices: auto
   strategy: slow_link
   gradient_clip_val: 1.0
-  num_sanity_val_steps: 0
+  num_sanity_val_steps: -1  # one whole validation before training; 0 skips it
   check_val_every_n_epoch: null
   val_check_interval: 1000
   log_every_n_steps: 10

@@ -269,7 +269,10 @@ class Finetune(WholeRun):
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Describe the network, for ``dopt export`` and for loading without the data."""
-        checkpoint[KEY] = self._description()
+        options = {name: value for name, value in self.hparams.items() if not name.startswith(("_", "default_"))}
+        base = self.model.pretrained_cfg.get("hf_hub_id") or self.name  # type: ignore[union-attr, operator]
+        card = self._card("image-classification", base if self.pretrained else None, options)
+        checkpoint[KEY] = self._description() | {"card": card}
         checkpoint[_FROZEN] = bool(self.freeze_statistics)
 
     def _description(self) -> dict[str, Any]:
@@ -292,6 +295,7 @@ class Finetune(WholeRun):
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
+        super().on_load_checkpoint(checkpoint)
         bits = saved.get("bits", FULL_BITS)
         if self.label_names and bits != self.bits:
             rank_zero_warn(
@@ -309,10 +313,7 @@ class Finetune(WholeRun):
             if not differ:
                 return
             if trainer is None or trainer.state.fn == "fit":
-                raise InputError(
-                    f"{source} is of another run, with {differ[0]}: "
-                    "for a new run, set --trainer.callbacks.dirpath to another folder"
-                )
+                raise InputError(f"{source} is of another run, with {differ[0]}: for a new run, take another --name")
             if trainer.strategy.restore_checkpoint_after_setup:  # the network is sharded already
                 raise InputError(f"{source} has {differ[0]}: evaluate it with --trainer.strategy auto")
         self.name, self.model_args = saved["name"], saved["model_args"]

@@ -1,7 +1,7 @@
 # Fine-tune a pretrained timm model on your pictures, in one subfolder for each class.
 # Command:   dopt fit -c vision/finetune --model.name resnet18.a1_in1k --data.path photos
 # Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --trainer.callbacks.dirpath FOLDER starts another one
+# Stopped:   the same command continues the run; --name NAME starts another one
 # Export:    dopt export runs/vision_finetune/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU
 # Expected:  val/loss falls and val/acc rises from epoch to epoch
@@ -11,7 +11,7 @@ ckpt_path: last
 trainer:
   accelerator: auto
   devices: auto
-  num_sanity_val_steps: 0
+  num_sanity_val_steps: -1  # one whole validation before training; 0 skips it
   log_every_n_steps: 10
   strategy: slow_link
   logger:

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt.data import PartitionSampler
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.tools import check_float, check_int
 
 from ..continuing import continuing, loader_class
@@ -117,9 +118,9 @@ class PictureFolder(LightningDataModule):
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in self._notes:
-                print(f"warning: {note}", file=sys.stderr)
+                print(f"warning: {printable(note)}", file=sys.stderr)
         for line in self._summary(folder):
-            rank_zero_info(line)
+            rank_zero_info(printable(line))
 
     def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))
@@ -175,6 +176,16 @@ class PictureFolder(LightningDataModule):
         return {"--data.classes": self.classes, "--data.channels": self.channels}
 
     # ------------------------------------------------------------------ reports
+
+    def card_facts(self) -> dict[str, Any]:
+        """After ``setup``: what the model card says about the data."""
+        return {
+            "source on the first machine": os.path.basename(os.path.abspath(self.path)),
+            "training images": self._shares["train"].total,
+            "validation images": self._shares["val"].total,
+            "classes": listed(self.classes, 50),
+            "batch size of a rank": self.batch_size,
+        }
 
     def preview(self, model: Any, examples: int = 3, sheet: str = "contact_sheet.png") -> str:
         """Read the folder, draw a contact sheet, and return the report of ``dopt data``.
@@ -273,7 +284,7 @@ class PictureFolder(LightningDataModule):
         if self.trainer.state.fn == "fit" and can_compare(self.trainer) and state_dict != self.state_dict():
             rank_zero_warn(
                 f"{self.trainer.ckpt_path} was trained on other pictures, and its run continues with the present ones;"
-                " for a new run, set --trainer.callbacks.dirpath to another folder"
+                " for a new run, take another --name"
             )
 
 

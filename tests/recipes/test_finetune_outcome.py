@@ -47,7 +47,7 @@ def test_the_command_trains_the_steps_that_it_is_given_and_validates_the_last() 
     options = "--model.name base --model.samples 0 --data.path chats.jsonl --trainer.devices 1 --trainer.max_steps 7"
     main(["fit", "-c", "llm/finetune", *options.split()])
     with open("runs/llm_finetune/version_0/metrics.csv") as file:
-        assert [int(row["step"]) + 1 for row in csv.DictReader(file) if row["val/loss"]] == [2, 4, 6, 7]
+        assert [int(row["step"]) + 1 for row in csv.DictReader(file) if row["val/loss"]] == [1, 2, 4, 6, 7]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import nn
 
-from lightning_dopt.strategies.export import formats
+from lightning_dopt.strategies.export import adapters, card, causal_lm, formats
 from lightning_dopt.strategies.export.mean_model import mean_checkpoint
 from lightning_dopt.strategies.resume import addresses, shard_folders
 from lightning_dopt.strategies.resume.rank_files import UNFINISHED
@@ -22,7 +22,7 @@ _BEHIND = "lightning_dopt.behind"
 
 _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
-    r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map)\.json"
+    r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map|adapter_training)\.json"
 )
 """Files of an earlier model, which loaders would mix with those of the new one."""
 
@@ -35,6 +35,8 @@ def export_checkpoint(
     trust: bool = False,
     start: Callable[[], nn.Module] | None = None,
     store_options: Mapping[str, Any] | None = None,
+    merge: bool = False,
+    base: str | None = None,
 ) -> str:
     """Write the mean model of a checkpoint, as ``dopt export`` does.
 
@@ -47,6 +49,8 @@ def export_checkpoint(
         start: Creates the module with the weights that the run began with: for ``ZerothOrderStrategy(save="updates")``, and
             for a run of sites whose store lacks the pretrained weights.
         store_options: For a run of sites, as in :class:`~lightning_dopt.SiteStrategy`.
+        merge: Write a whole model in place of a LoRA adapter. ``checkpoint`` may then also be the folder of an adapter.
+        base: With ``merge``: the adapter's base model, if it has moved since training.
 
     Returns:
         A line that says what was written and how to load it.
@@ -57,12 +61,22 @@ def export_checkpoint(
     """
     if "://" in str(folder):
         raise ValueError(f"{folder}: must be a local folder; upload it afterwards")
+    if base is not None and not merge:
+        raise ValueError("--base: names the model that an adapter is merged into; add --merge")
     target = Path(folder).expanduser()
     if target.exists() and not target.is_dir():
         raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
     old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
     _refuse_files(target, old, overwrite)
-    saved = _read(os.path.expanduser(checkpoint), trust, start, store_options)
+    source = os.path.expanduser(checkpoint)
+    if os.path.isfile(os.path.join(source, adapters.CONFIG)):
+        if not merge or target.resolve() == Path(source).resolve():
+            raise ValueError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
+        saved = _merged(Path(source), base)
+    else:
+        saved = _read(source, trust, start, store_options)
+        if merge:
+            saved |= _without_adapter(saved, base)
     if not saved["state_dict"]:
         raise ValueError(f"{checkpoint} holds no weights")
     target.mkdir(parents=True, exist_ok=True)
@@ -79,8 +93,29 @@ def export_checkpoint(
     step = f" of step {saved['global_step']}" if "global_step" in saved else ""
     if UNFINISHED in saved:
         step += f" (its run had not finished: saved at {saved[UNFINISHED]})"
+    card.write(target, saved.get(formats.KEY) or {}, code, step)
     step += saved.get(_BEHIND, "")
     return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
+
+
+def _merged(adapter: Path, base: str | None) -> dict[str, Any]:
+    with causal_lm.bars_on_terminals_only():
+        state, about = adapters.merged(adapter, base)
+    return {"state_dict": state, formats.KEY: about}
+
+
+def _without_adapter(saved: Mapping[str, Any], base: str | None) -> dict[str, Any]:
+    """Return the entries of a checkpoint that change when its adapter is merged; none if its model is whole."""
+    about = saved.get(formats.KEY)
+    if about is None and any(".lora_" in name for name in saved["state_dict"]):
+        raise ValueError(
+            "--merge: the checkpoint does not describe its adapter; see lightning_dopt.strategies.export.describe"
+        )
+    if about is None or about.get("kind") != "peft":
+        return {}
+    with tempfile.TemporaryDirectory() as adapter:
+        formats.write(saved["state_dict"], about, Path(adapter))
+        return _merged(Path(adapter), base)
 
 
 def _read(

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from lightning_dopt import lowrank
 from lightning_dopt.lowrank.registry import METHODS
-from lightning_dopt.strategies.export.causal_lm import ADAPTER, unzip
+from lightning_dopt.strategies.export import adapters
+from lightning_dopt.strategies.export.causal_lm import ADAPTER, bars_on_terminals_only, unzip
 
 KEY = "lightning_dopt.export"
 """Entry of a checkpoint that describes its model: ``kind``, ``prefix``, and what the writer of this kind needs."""
@@ -74,7 +75,8 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
         model = _tied(kind, config, state)
     generation = folder / "generation_config.json"
     settings = generation.read_bytes() if generation.exists() else None
-    model.save_pretrained(folder)
+    with bars_on_terminals_only():
+        model.save_pretrained(folder)
     if settings is not None:  # as they are: save_pretrained refuses some that from_pretrained takes
         generation.write_bytes(settings)
     return f"transformers.{about['class']}.from_pretrained(FOLDER)"
@@ -124,6 +126,7 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
         {name.replace(f".{ADAPTER}", ""): value for name, value in adapter.items()},
         folder / "adapter_model.safetensors",
     )
+    adapters.write_training(about, folder)
     config = json.loads((folder / "adapter_config.json").read_text())
     base = f"transformers.AutoModelForCausalLM.from_pretrained({config['base_model_name_or_path']!r})"
     return f"peft.PeftModel.from_pretrained({base if config['task_type'] == 'CAUSAL_LM' else 'base_model'}, FOLDER)"

@@ -114,6 +114,10 @@ class LabeledTexts(TextData):
         """Return what all sites must agree on, by the option that sets it."""
         return {"--data.classes": self.classes}
 
+    def card_facts(self) -> dict[str, Any]:
+        """See ``TextData``."""
+        return super().card_facts() | {"classes": listed(self.classes, 50)}
+
     def _maker(self, model: Tokenization) -> Maker:
         self._tokenizer = model.tokenizer
         return _LabeledMaker(model, self._context)

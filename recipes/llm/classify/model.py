@@ -14,6 +14,7 @@ from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from lightning_dopt.strategies import PipelineStrategy, export
+from lightning_dopt.strategies.export import causal_lm
 from lightning_dopt.tools import check_float, check_int
 
 from ...length import WholeRun
@@ -46,6 +47,9 @@ class TextClassifier(WholeRun):
         attention: The ``attn_implementation`` of ``transformers``, such as ``sdpa`` or ``eager``; ``None`` lets it choose.
         ignore_weights: Patterns of weights below the head that the files may lack.
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
+        lora_alpha: Adapters are scaled by ``lora_alpha / lora``; ``None`` means twice the rank.
+        lora_dropout: Dropout on the input of the adapters.
+        lora_targets: The names of the linear layers that get adapters, such as ``[q_proj, v_proj]``; ``None`` means all.
 
     Raises:
         ValueError: an option out of range, or a model that cannot be loaded.
@@ -64,17 +68,22 @@ class TextClassifier(WholeRun):
         attention: str | None = None,
         ignore_weights: list[str] | None = None,
         default_epochs: int | None = None,
+        lora_alpha: float | None = None,
+        lora_dropout: float = 0.0,
+        lora_targets: list[str] | None = None,
     ) -> None:
         super().__init__(default_epochs)
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
+        self._lora_options = runs.lora_options(owner, lora, lora_alpha, lora_dropout, lora_targets)
         self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
         self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
         self.attention, self.ignore_weights = attention, ignore_weights or []
         self.tokenization = self.without_weights(name)
         self.tokenizer = self.tokenization.tokenizer
+        self._files = causal_lm.tokenizer_files(self.name)
         self.label_names: list[str] = []
         """The class of each logit."""
         self._about: dict[str, Any] | None = None
@@ -86,7 +95,8 @@ class TextClassifier(WholeRun):
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all ranks and sites must agree on, besides the weights: a digest of the tokenizer."""
-        return {name: value for name, value in self.tokenization.facts().items() if "template" not in name}
+        facts = {name: value for name, value in self.tokenization.facts().items() if "template" not in name}
+        return facts | runs.lora_facts(self.lora, self._lora_options)
 
     def setup(self, stage: str) -> None:
         """Build the network for the classes of the data, unless there is one; refuse unequal ranks. Collective."""
@@ -107,9 +117,9 @@ class TextClassifier(WholeRun):
             torch.default_generator.manual_seed(0)
             pad = self.tokenizer.pad_token_id
             self.model, new = network.load(self.name, classes, pad, self.attention, self.ignore_weights)
-            self._pretrained = runs.checksum(self.model, without=new)
+            self._pretrained = causal_lm.checksum(self.model, without=new)
             if self.lora:
-                network.add_adapters(self.model, self.lora, new)
+                network.add_adapters(self.model, self.lora, new, **self._lora_options)
         self.label_names, self._about = list(classes), None
         self.loss = MeanMetric()
         self.accuracy = MulticlassAccuracy(len(classes), average="micro", ignore_index=IGNORED)
@@ -163,13 +173,16 @@ class TextClassifier(WholeRun):
 
     def _run(self) -> runs.Run:
         options = {"lora": self.lora, "lr": self.lr, "warmup": self.warmup, "weight_decay": self.weight_decay}
+        options |= self._lora_options
         return {"name": self.name, "pretrained": self._pretrained, "options": options, "classes": self.label_names}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add what ``dopt export`` and a resumed run need. A pipeline of ``transformers`` needs adapters merged."""
         if self._about is None:
-            self._about = export.describe(self.model, self.tokenizer, merge=True)
-        checkpoint[export.KEY], checkpoint[_RUN] = self._about, self._run()
+            self._about = export.describe(self.model, self.tokenizer, files=self._files, merge=True)
+        checkpoint[_RUN] = run = self._run()
+        card = self._card("text-classification", causal_lm.absolute(self.name), run["options"])
+        checkpoint[export.KEY] = {**self._about, "card": card}
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take the classes of the checkpoint; refuse to resume a run of another model, other options or other classes."""
@@ -179,3 +192,4 @@ class TextClassifier(WholeRun):
                 raise another_run(trainer, f"the classes {saved['classes']}, not {self.label_names}")
             self._build(saved["classes"])
         runs.refuse_other_checkpoint(trainer, saved, self._run() if saved else {})
+        super().on_load_checkpoint(checkpoint)

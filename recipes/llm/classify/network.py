@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import nn
 
+from lightning_dopt.strategies.export import causal_lm
+
 from ...sites import InputError
 from ..finetune import pretrained
 from ..finetune.pretrained import Tokenization
@@ -51,7 +53,7 @@ def load(
     """
     import transformers
 
-    with pretrained.loading(name), pretrained.bars_on_terminals_only(), _quiet():
+    with pretrained.loading(name), causal_lm.bars_on_terminals_only(), _quiet():
         config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
         known = [config.id2label[k] for k in sorted(config.id2label)]
         config.id2label, config.label2id = dict(enumerate(classes)), {label: k for k, label in enumerate(classes)}
@@ -77,17 +79,31 @@ def load(
     return model.float(), head | new
 
 
-def add_adapters(model: Any, rank: int, whole: set[str]) -> None:
+def add_adapters(
+    model: Any,
+    rank: int,
+    whole: set[str],
+    lora_alpha: Any = None,
+    lora_dropout: float | None = None,
+    lora_targets: Sequence[str] | None = None,
+) -> None:
     """Add LoRA adapters to the linear layers, in place, and freeze all other parameters but those named ``whole``."""
     import peft
     from transformers.pytorch_utils import Conv1D
 
     layers = {name: layer for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Conv1D)}
     targets = [name for name in layers if f"{name}.weight" not in whole]
+    if lora_targets:
+        targets = causal_lm.targeted(targets, lora_targets)
     transposed = any(isinstance(layers[name], Conv1D) for name in targets)
-    peft.inject_adapter_in_model(
-        peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets, fan_in_fan_out=transposed), model
+    config = peft.LoraConfig(
+        r=rank,
+        lora_alpha=lora_alpha or 2 * rank,
+        lora_dropout=lora_dropout or 0.0,
+        target_modules=targets,
+        fan_in_fan_out=transposed,
     )
+    peft.inject_adapter_in_model(config, model)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(".lora_" in name or name in whole)
 

@@ -7,6 +7,7 @@ import math
 import os
 import warnings
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -294,6 +295,16 @@ class TextData(LightningDataModule):
             ]
         return "\n".join(lines)
 
+    def card_facts(self) -> dict[str, Any]:
+        """After ``setup``: what the model card says about the data. It names no folder of this machine."""
+        return {
+            "source on the first machine": os.path.basename(os.path.abspath(self.path)),
+            "training examples": self._shares.total,
+            "validation examples": self._val_shares.total,
+            "context": self._context,
+            "batch size of a rank": self.batch_size,
+        }
+
     def _notes(self, *more: str) -> list[str]:
         """Say whether validation has examples of training, then ``more``, then what was cut or left out."""
         train, val = self.train, self.val
@@ -348,12 +359,18 @@ class TextData(LightningDataModule):
 
     def prompts(self, count: int) -> list[list[int]]:
         """Return beginnings of validation examples, or else of training examples: up to an answer, or a few tokens of a text."""
+        return [prompt for prompt, _ in self.prompts_with_answers(count)]
+
+    def prompts_with_answers(self, count: int) -> list[tuple[list[int], list[int]]]:
+        """Return the :meth:`prompts`, each with the tokens that follow it up to the end of the answer."""
         split = self.val if len(self.val) else self.train
         found = []
         for index in split.examples.digests[split.indices].argsort()[:count].tolist():
             inputs, targets = split[index]
             answer = int((targets != IGNORED).nonzero()[0])
-            found.append(inputs[: answer + 1 if answer else _SAMPLE_PROMPT].tolist())
+            prompt = inputs[: answer + 1 if answer else _SAMPLE_PROMPT].tolist()
+            following = targets[len(prompt) - 1 :].tolist()
+            found.append((prompt, list(takewhile(lambda token: token != IGNORED, following))))
         return found
 
     # ------------------------------------------------------------------ checkpoints
@@ -394,8 +411,8 @@ def _states(chosen: list[Path]) -> dict[Path, tuple[int, int]]:
 def another_run(trainer: Any, difference: str) -> InputError:
     """Return the error for a checkpoint that this run must not continue."""
     return InputError(
-        f"{trainer.ckpt_path} is of a run with {difference}: for a new run take another --trainer.callbacks.dirpath, or "
-        "remove this checkpoint"
+        f"{trainer.ckpt_path} is of a run with {difference}: for a new run take another --name or "
+        "--trainer.callbacks.dirpath, or remove this checkpoint"
     )
 
 

@@ -11,6 +11,7 @@ from torchmetrics.text import Perplexity
 
 from lightning_dopt.lightning import ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.strategies import PipelineStrategy, export
+from lightning_dopt.strategies.export import causal_lm
 from lightning_dopt.strategies.pipeline.runtime.families import family_of
 from lightning_dopt.tools import check_choice, check_float, check_int
 
@@ -21,7 +22,7 @@ from . import pretrained, runs
 from .data import TextData
 from .loss import LeanLoss
 from .pretrained import Tokenization
-from .samples import generate
+from .samples import as_text, generate
 from .stored import IGNORED
 from .template import plain_template
 
@@ -54,6 +55,9 @@ class CausalLM(WholeRun):
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
         default_steps: Its optimizer steps.
         quantize: 4 keeps the frozen matrices of the blocks in four bits (QLoRA), by ``bitsandbytes``; it needs LoRA.
+        lora_alpha: Adapters are scaled by ``lora_alpha / lora``; ``None`` means twice the rank.
+        lora_dropout: Dropout on the input of the adapters.
+        lora_targets: The names of the linear layers that get adapters, such as ``[q_proj, v_proj]``; ``None`` means all.
 
     Raises:
         ValueError: an option out of range, or a model that cannot be loaded.
@@ -80,11 +84,15 @@ class CausalLM(WholeRun):
         default_epochs: int | None = None,
         default_steps: int | None = None,
         quantize: int | None = None,
+        lora_alpha: float | None = None,
+        lora_dropout: float = 0.0,
+        lora_targets: list[str] | None = None,
     ) -> None:
         super().__init__(default_epochs, default_steps)
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
+        self._lora_options = runs.lora_options(owner, lora, lora_alpha, lora_dropout, lora_targets)
         self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
         self.warmup = check_float(owner, "warmup", warmup, 0.0, 1.0, open_high=True)
         self.weight_decay = check_float(owner, "weight_decay", weight_decay, 0.0)
@@ -105,7 +113,7 @@ class CausalLM(WholeRun):
         self.tokenizer = self.tokenization.tokenizer
         self.model = self._load(attention, ignore_weights or ())
         self.max_context = self.tokenization.max_context
-        self._processor_files = pretrained.processor_files(self.name, self.model.config)
+        self._files = pretrained.processor_files(self.name, self.model.config) + causal_lm.tokenizer_files(self.name)
         config = self.model.config.get_text_config()
         if activation_checkpointing:
             if not self.model.supports_gradient_checkpointing:
@@ -121,10 +129,21 @@ class CausalLM(WholeRun):
         self._about: dict[str, Any] | None = None
 
     def _load(self, attention: str | None, ignored: Sequence[str]) -> Any:
-        return pretrained.load(self.name, self.lora, self.weights_dtype, attention, ignored, self.quantize)
+        if not self.lora and pretrained.is_quantized(self.name):
+            raise InputError(
+                f"--model.name={self.name}: is saved quantized, and such weights cannot be trained; add --model.lora 8"
+            )
+        return pretrained.load(
+            self.name, self.lora, self.weights_dtype, attention, ignored, self.quantize, **self._lora_options
+        )
+
+    @property
+    def _is_quantized(self) -> bool:
+        """Whether the weights are quantized, by the option or in their files."""
+        return bool(getattr(self.model.config, "quantization_config", None))
 
     def _checksum(self) -> int:
-        return runs.checksum(self.model)
+        return causal_lm.checksum(self.model)
 
     @classmethod
     def without_weights(cls, name: str, *, lora: int = 0, chat_template: str | None = None, **_: Any) -> Tokenization:
@@ -133,8 +152,10 @@ class CausalLM(WholeRun):
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all ranks and sites must agree on, besides the weights: digests of the tokenizer and the template."""
-        quantized = {"the quantized weights of --model.name, with their scales": self._pretrained}
-        return self.tokenization.facts() | (quantized if self.quantize else {})
+        facts = self.tokenization.facts() | runs.lora_facts(self.lora, self._lora_options)
+        if self._is_quantized:
+            facts["the quantized weights of --model.name, with their scales"] = self._pretrained
+        return facts
 
     def setup(self, stage: str) -> None:
         """Refuse ranks that have loaded different models or options. Collective."""
@@ -142,9 +163,10 @@ class CausalLM(WholeRun):
             return
         if not isinstance(self.trainer.datamodule, TextData):  # type: ignore[attr-defined]
             raise InputError(f"{type(self).__name__} trains on the data module TextData")
-        if self.quantize and (self._sharded or isinstance(self.trainer.strategy, PipelineStrategy | _FSDP)):
+        if self._is_quantized and (self._sharded or isinstance(self.trainer.strategy, PipelineStrategy | _FSDP)):
+            option = "--model.quantize=4" if self.quantize else f"--model.name={self.name}"
             raise InputError(
-                f"--model.quantize=4: {type(self.trainer.strategy).__name__} cannot split quantized weights; take a strategy "
+                f"{option}: {type(self.trainer.strategy).__name__} cannot split quantized weights; take a strategy "
                 "with a whole model on each rank, such as slow_link"
             )
         self._check_pipeline()
@@ -269,17 +291,20 @@ class CausalLM(WholeRun):
         return isinstance(self.trainer.strategy, ModelParallelStrategy)
 
     def _print_samples(self) -> None:
-        prompts = self._data.prompts(self.samples)
+        examples = self._data.prompts_with_answers(self.samples)
+        prompts = [prompt for prompt, _ in examples]
         with self.trainer.precision_plugin.forward_context():
             texts = generate(self.model, self.tokenizer, prompts, self.sample_tokens, self.max_context, self._sharded)
-        for number, (prompt, answer) in enumerate(texts if self.trainer.is_global_zero else (), 1):
-            print(f"\nsample {number}\n  given:     {prompt!r}\n  generated: {answer!r}", flush=True)
+        if not self.trainer.is_global_zero:
+            return
+        for number, ((prompt, answer), text) in enumerate(zip(examples, texts, strict=True), 1):
+            print(f"\nsample {number}\n{as_text(self.tokenizer, prompt, answer, text, self.sample_tokens)}", flush=True)
 
     # ------------------------------------------------------------------ checkpoints
 
     def _options(self) -> dict[str, Any]:
         options = {"lora": self.lora, "lr": self.lr, "warmup": self.warmup, "weight_decay": self.weight_decay}
-        return options | {"dtype": self.weights_dtype, "quantize": self.quantize}
+        return options | {"dtype": self.weights_dtype, "quantize": self.quantize} | self._lora_options
 
     def _run(self) -> runs.Run:
         return {"name": self.name, "pretrained": self._pretrained, "options": self._options()}
@@ -288,17 +313,20 @@ class CausalLM(WholeRun):
         if self._about is None:
             config = self.model.config.get_text_config()
             config.use_cache = self._use_cache
-            self._about = export.describe(self.model, self.tokenizer, files=self._processor_files)
+            self._about = export.describe(self.model, self.tokenizer, files=self._files)
             config.use_cache = False
-            name = os.path.abspath(self.name) if os.path.isdir(self.name) else self.name
+            name = causal_lm.absolute(self.name)
             self._about["start"] = {"name": name, "lora": self.lora, "dtype": self.weights_dtype}
             self._about["start"] |= {"quantize": self.quantize} if self.quantize else {}
+            self._about["start"] |= {key: value for key, value in self._lora_options.items() if value is not None}
+            self._about |= {"checksum": self._pretrained, "stops": causal_lm.stop_tokens(self.model, self.tokenizer)}
         return self._about
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add what ``dopt export`` and a resumed run need, and leave frozen weights out."""
         converted = {"bf16-true": "bfloat16", "16-true": "float16", "64-true": "float64"}.get(self.trainer.precision)
-        checkpoint[export.KEY] = {**self._describe(), "converted": converted}
+        card = self._card("text-generation", causal_lm.absolute(self.name), self._options())
+        checkpoint[export.KEY] = {**self._describe(), "converted": converted, "card": card}
         checkpoint[self._key] = self._run()
         if self.lora and not self._sharded:  # a sharded checkpoint is loaded with all its entries
             frozen = {name for name, p in self.named_parameters(remove_duplicate=False) if ".lora_" not in name}
@@ -314,6 +342,7 @@ class CausalLM(WholeRun):
             InputError: it is one.
         """
         runs.refuse_other_checkpoint(self._trainer, checkpoint.get(self._key), self._run())
+        super().on_load_checkpoint(checkpoint)
 
 
 class _Perplexity(Perplexity):

@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -113,7 +112,13 @@ class Tokenization:
 
 
 def load(
-    name: str, lora: int, dtype: str, attention: str | None, ignored: Sequence[str], quantize: int | None = None
+    name: str,
+    lora: int,
+    dtype: str,
+    attention: str | None,
+    ignored: Sequence[str],
+    quantize: int | None = None,
+    **adapters: Any,
 ) -> Any:
     """Load a model.
 
@@ -124,6 +129,7 @@ def load(
         attention: The ``attn_implementation`` of ``transformers``.
         ignored: Patterns of weights that may be missing or left over.
         quantize: The bits of the frozen matrices.
+        adapters: Further options of LoRA.
 
     Raises:
         InputError: with the cause in one line.
@@ -136,8 +142,8 @@ def load(
             "--model.quantize=4: needs the extra `quantize`: pip install bitsandbytes 'transformers>=4.53'"
         )
     check = partial(check_weights, name, ignored)
-    with loading(name, f" with --model.attention={attention}" if attention else ""), bars_on_terminals_only():
-        model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize)
+    with loading(name, f" with --model.attention={attention}" if attention else ""), causal_lm.bars_on_terminals_only():
+        model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize, **adapters)
         stored = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     # Some classes skip the other parts of their model by design, and report nothing.
     if (
@@ -150,6 +156,15 @@ def load(
             """add --model.lora 8, or if that is meant, --model.ignore_weights '["*vis*"]'"""
         )
     return model
+
+
+def is_quantized(name: str) -> bool:
+    """Check for a model that was saved with quantized weights."""
+    import transformers
+
+    with loading(name):
+        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    return any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config()))
 
 
 def processor_files(name: str, config: Any) -> list[str]:
@@ -165,8 +180,12 @@ def check_folder(name: str) -> None:
     if not os.path.isdir(name) and (os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1):
         raise InputError(f"--model.name={name}: no such folder")
     if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
-        adapter = "; it has a LoRA adapter: merge it into its model" * os.path.exists(f"{name}/adapter_config.json")
-        raise InputError(f"--model.name={name}: the folder has no config.json{adapter}")
+        if os.path.exists(f"{name}/adapter_config.json"):
+            raise InputError(
+                f"--model.name={name}: the folder has no config.json; it has a LoRA adapter: merge it into its model with "
+                f"`dopt export --merge {name} FOLDER`"
+            )
+        raise InputError(f"--model.name={name}: the folder has no config.json")
 
 
 def _check_causal(name: str, config: Any) -> None:
@@ -226,22 +245,9 @@ def loading(name: str, how: str = "") -> Iterator[None]:
         raise
     except Exception as error:  # of the hub, safetensors or the model's own code
         cause = first_line(error)
+        if cause.startswith("--model."):  # it names the option that is at fault
+            raise InputError(cause) from error
         raise InputError(f"--model.name={name}: cannot load the model{how}: {cause}") from error
-
-
-@contextmanager
-def bars_on_terminals_only() -> Iterator[None]:
-    """Keep the progress bars of ``transformers`` out of logs."""
-    from transformers.utils import logging
-
-    hides = logging.is_progress_bar_enabled() and not sys.stderr.isatty()
-    if hides:
-        logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if hides:
-            logging.enable_progress_bar()
 
 
 def _digest(value: Any) -> str:

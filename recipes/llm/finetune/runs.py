@@ -3,20 +3,50 @@
 from __future__ import annotations
 
 import math
-import zlib
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
 
 from lightning_dopt.strategies import ZerothOrderStrategy
+from lightning_dopt.tools import check_float
 
 from ...sites import InputError, gather
 from .data import another_run
 
 Run = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""
+
+
+def lora_options(
+    owner: str, rank: int, alpha: float | None, dropout: float, targets: list[str] | None
+) -> dict[str, Any]:
+    """Check the options of LoRA, and return them by name, with ``None`` for each that is at its default.
+
+    Raises:
+        ValueError: one is out of range, or is given without a rank.
+    """
+    options: dict[str, Any] = dict.fromkeys(("lora_alpha", "lora_dropout", "lora_targets"))
+    if alpha is not None and check_float(owner, "lora_alpha", alpha, 0.0, open_low=True) != 2 * rank:
+        options["lora_alpha"] = int(alpha) if alpha == int(alpha) else alpha  # some servers read only integers
+    if check_float(owner, "lora_dropout", dropout, 0.0, 1.0, open_high=True):
+        options["lora_dropout"] = dropout
+    if targets is not None:
+        if not targets:
+            raise InputError("--model.lora_targets=[]: must name layers, such as '[q_proj,v_proj]'")
+        options["lora_targets"] = sorted(set(targets))
+    for name, value in options.items():
+        if value is not None and not rank:
+            raise InputError(f"--model.{name}: needs adapters; add --model.lora 8")
+    return options
+
+
+def lora_facts(rank: int, options: dict[str, Any]) -> dict[str, Any]:
+    """Return what sites must agree on. Rank and targets show in the shapes of the weights, but alpha does not."""
+    if not rank:
+        return {}
+    return {"--model.lora_alpha": options["lora_alpha"] or 2 * rank}
 
 
 def parameter_groups(module: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
@@ -65,17 +95,6 @@ def _rise_and_fall(step: int, steps: float, warmup: float) -> float:
     return (step + 1) / rising if step < rising else max(0.0, steps - step) / max(1, steps - rising)
 
 
-def checksum(model: Any, without: Container[str] = ()) -> int:
-    """Return a checksum of the pretrained weights. Quantized ones count with their scales, which are no parameters."""
-    total = 0
-    for name, parameter in model.named_parameters():
-        if ".lora_" not in name and name not in without:
-            scales = [parameter.quant_state.absmax] if getattr(parameter, "quant_state", None) else []
-            for tensor in (parameter.data, *scales):
-                total = zlib.crc32(tensor.flatten().view(torch.uint8).numpy().data, total)
-    return total
-
-
 def refuse_unequal_ranks(trainer: Any, run: Run, facts: dict[str, Any]) -> None:
     """Refuse ranks that have loaded different models or options. Collective."""
     (first, first_facts), *others = gather(trainer, (run, facts))
@@ -89,16 +108,18 @@ def refuse_unequal_ranks(trainer: Any, run: Run, facts: dict[str, Any]) -> None:
 def refuse_other_checkpoint(trainer: Any, saved: Run | None, now: Run) -> None:
     """Refuse the checkpoint of another model, or, to continue training, of other options."""
     if saved is not None and (trainer is None or trainer.state.fn != "fit"):
-        saved = {**saved, "options": {name: value for name, value in saved["options"].items() if name == "lora"}}
+        of_model = {name: saved["options"].get(name) for name in ("lora", "lora_alpha", "lora_targets")}
+        saved = {**saved, "options": now["options"] | of_model}
     if difference := "another recipe" if saved is None else _difference(saved, now):
         raise another_run(trainer, difference) if trainer else InputError(f"the checkpoint has {difference}")
 
 
 def _difference(run: Run, other: Run) -> str:
     """Say how a run differs from another; folders with equal weights may have different names."""
-    for name, value in run["options"].items():
-        if value != other["options"][name]:
-            return f"--model.{name} {value}, not {other['options'][name]}".replace("None", "at its default")
+    for name, expected in other["options"].items():
+        value = run["options"].get(name)  # an option that an earlier release lacked was at its default
+        if value != expected:
+            return f"--model.{name} {value}, not {expected}".replace("None", "at its default")
     if run["pretrained"] != other["pretrained"]:
         same_name = run["name"] == other["name"]
         return f"other weights in {run['name']}" if same_name else f"--model.name {run['name']}, not {other['name']}"

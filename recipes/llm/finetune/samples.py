@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
+
+from lightning_dopt.files.terminal import printable
+from lightning_dopt.strategies.export.causal_lm import stop_tokens
+
+from .template import STAND_IN
 
 _SHOWN = 160
 """Characters that are shown of the end of a prompt."""
@@ -12,7 +18,7 @@ _SHOWN = 160
 
 def generate(
     model: Any, tokenizer: Any, prompts: list[list[int]], tokens: int, limit: int | None, together: bool
-) -> list[tuple[str, str]]:
+) -> list[str]:
     """Continue prompts with the likeliest tokens.
 
     Args:
@@ -24,7 +30,7 @@ def generate(
         together: All ranks generate, and must run equally many forward passes.
 
     Returns:
-        The end of each prompt, and its continuation.
+        The continuation of each prompt.
     """
     if limit is not None:
         tokens = min(tokens, limit // 2)
@@ -32,8 +38,6 @@ def generate(
     longest, end = max(map(len, prompts)), tokenizer.eos_token_id
     ids = torch.tensor([[end] * (longest - len(prompt)) + prompt for prompt in prompts], device=model.device)
     mask = torch.tensor([[0] * (longest - len(prompt)) + [1] * len(prompt) for prompt in prompts], device=model.device)
-    own = model.generation_config.eos_token_id
-    ends = [end, *(own if isinstance(own, list) else [own] * (own is not None))]
     training = model.training
     model.eval()
     try:
@@ -43,12 +47,41 @@ def generate(
             max_new_tokens=tokens,
             do_sample=False,
             use_cache=True,
-            eos_token_id=ends,
+            eos_token_id=stop_tokens(model, tokenizer),
             pad_token_id=end,
             synced_gpus=together,
         )
     finally:
         model.train(training)
-    given = tokenizer.batch_decode(prompts, skip_special_tokens=True)
-    new = tokenizer.batch_decode(output[:, longest:].tolist(), skip_special_tokens=True)
-    return [(prompt[-_SHOWN:], text) for prompt, text in zip(given, new, strict=True)]
+    return list(tokenizer.batch_decode(output[:, longest:].tolist(), skip_special_tokens=True))
+
+
+def as_text(tokenizer: Any, prompt: list[int], answer: list[int], generated: str, tokens: int) -> str:
+    """Lay out a prompt, the generated text, and the first ``tokens`` tokens of the answer in the data."""
+    given = _last_message(tokenizer, prompt)
+    if len(given) > _SHOWN:
+        given = f"... {given[-_SHOWN:]}"
+    reference = tokenizer.decode(answer[:tokens], skip_special_tokens=True)
+    if tokenizer.decode(answer[tokens:], skip_special_tokens=True):
+        reference += " ..."
+    lines = []
+    for name, text in (("prompt:", given), ("generated:", generated), ("reference:", reference)):
+        head = f"  {name:<11}"
+        lines.append(head + printable(text.strip()).replace("\n", "\n" + " " * len(head)))
+    return "\n".join(lines)
+
+
+def _last_message(tokenizer: Any, prompt: list[int]) -> str:
+    """Return the user's last message without what the template writes around it; of any other prompt, all its text."""
+    whole = str(tokenizer.decode(prompt, skip_special_tokens=True))
+    trial = [{"role": role, "content": STAND_IN} for role in ("user", "assistant", "user")]
+    try:
+        written = tokenizer.apply_chat_template(trial, tokenize=False, add_generation_prompt=True)
+        first, _, later, closing = written.split(STAND_IN)
+    except Exception:  # there may be no template, and a template may raise anything
+        return whole
+    opening = os.path.commonprefix([first[::-1], later[::-1]])[::-1].strip()  # noqa: RUF071 (these are no paths)
+    text = str(tokenizer.decode(prompt, clean_up_tokenization_spaces=False)).rstrip()
+    if not opening or opening not in text or not text.endswith(closing.strip()):
+        return whole
+    return text.removesuffix(closing.strip()).rpartition(opening)[2]

@@ -226,7 +226,7 @@ def test_nothing_in_the_folder_is_lost_unasked(tmp_path: Path) -> None:
         run(tmp_path / "b", out, "--overwrite")
     assert {file.name for file in out.iterdir()} == {"notes.txt", "adapter_config.json"}
     run(checkpoint, out, "--overwrite")
-    assert {file.name for file in out.iterdir()} == {"notes.txt", "model.safetensors"}
+    assert {file.name for file in out.iterdir()} == {"notes.txt", "model.safetensors", "README.md"}
 
 
 def test_plain_hyperparameters_need_no_trust(tmp_path: Path) -> None:
