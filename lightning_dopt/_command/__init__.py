@@ -53,6 +53,8 @@ look before you train
 
 use and compare what you have trained
   dopt export CHECKPOINT FOLDER                the mean model, for transformers, peft, timm, or as safetensors
+  dopt export CHECKPOINT FOLDER --merge        a whole model from a LoRA adapter
+  dopt chat MODEL [--prompt TEXT]              talk to an export or a checkpoint; a classifier prints its labels
   dopt report RUN... [--mbit 20 --ms 25]       one HTML page: loss against steps, bytes and time
 
 `dopt COMMAND --help` explains the options of a command, `dopt --version` prints the version."""
@@ -72,6 +74,7 @@ COMMANDS = (
     "recipes",
     "slow",
     "export",
+    "chat",
     "status",
     "stop",
     "host",

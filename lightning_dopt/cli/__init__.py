@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Sequence
 
 from lightning_dopt.cli.audit import audit_method
+from lightning_dopt.cli.chat import chat
 from lightning_dopt.cli.data import data
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.cli.export import export
@@ -25,6 +26,7 @@ __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command
 
 _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "audit": audit_method,
+    "chat": chat,
     "data": data,
     "describe": describe,
     "export": export,
