@@ -16,12 +16,23 @@ if TYPE_CHECKING:
         __version__,
         emulated,
         main,
+        readings,
         recipe_imports,
         recipes,
         slow,
     )
 
-    __all__ = ["LIGHTNING", "BadInputError", "__version__", "emulated", "main", "recipe_imports", "recipes", "slow"]
+    __all__ = [
+        "LIGHTNING",
+        "BadInputError",
+        "__version__",
+        "emulated",
+        "main",
+        "readings",
+        "recipe_imports",
+        "recipes",
+        "slow",
+    ]
 
 
 def _load() -> ModuleType:

@@ -15,9 +15,10 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.units import as_clock, number
-from lightning_dopt.callbacks.run_state import Traffic, last_step, ledger_of, loss_name, scalar, seconds_allowed
+from lightning_dopt.callbacks.run_state import Traffic, last_step, ledger_of, seconds_allowed
 from lightning_dopt.callbacks.status_line import StatusLine, is_terminal
 from lightning_dopt.lightning import LightningModule, ProgressBar, Trainer
+from lightning_dopt.strategies.base.losses import loss_name, scalar
 
 REDRAW_SECONDS = 0.2
 WINDOW_SECONDS = 600.0
@@ -75,7 +76,7 @@ class _Shown:
             words.append(f"{as_clock(self.left)} left")
         if self.sent:
             words.append(self.sent if short else f"{self.sent} sent")
-        if self.now.waited is not None and self.first.waited is not None:
+        if self.sent and self.now.waited is not None and self.first.waited is not None:
             share = min(1.0, (self.now.waited - self.first.waited) / self.seconds)
             words.append(f"{share:.0%} wait" if short else f"{share:.0%} waiting")
         return words

@@ -1,13 +1,9 @@
-"""Read from a Trainer how far its run is: the last step, the losses, and the bytes sent."""
+"""Read from a Trainer how far its run is: the last step, and the bytes sent."""
 
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Mapping
 from typing import Any
-
-from torch import Tensor
 
 from lightning_dopt._utils.units import BYTES, fitting
 from lightning_dopt.callbacks import _private
@@ -16,8 +12,9 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import DDPStrategy, Timer
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
-
-_VALIDATION = re.compile(r"(?<![a-z])(val(?!ue)|eval|dev(?![a-z]))")
+from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
+from lightning_dopt.strategies.sites.callback import RoundsCallback
+from lightning_dopt.strategies.sites.rounds import SiteRounds
 
 
 def engine_of(trainer: Any, owner: str = "This callback") -> Engine:
@@ -55,32 +52,72 @@ def seconds_allowed(trainer: Any) -> float | None:
     return min((max(0.0, seconds) for seconds in left if seconds is not None), default=None)
 
 
-def loss_name(metrics: Mapping[str, Any], validation: bool) -> str | None:
-    """Return the shortest name with ``loss`` among the metrics of training, or of validation."""
-    names = [name for name in metrics if "loss" in name.lower() and not name.endswith("_epoch")]
-    return min((name for name in names if bool(_VALIDATION.search(name.lower())) == validation), key=len, default=None)
+def rounds_of(trainer: Any) -> SiteRounds | None:
+    """Return the rounds of a fit in a hosted run or at a bucket; ``None`` with fixed ranks."""
+    return next((each.rounds for each in trainer.callbacks if isinstance(each, RoundsCallback)), None)
 
 
-def scalar(value: Any) -> float | None:
-    """Return a number, or a tensor with one element, as a float; ``None`` for anything else."""
-    is_number = isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
-    return float(value) if is_number else None
+def has_whole_model(trainer: Any) -> bool:
+    """Return whether each rank is known to train all of the model on batches of its own, as under DDP."""
+    strategy = trainer.strategy
+    if trainer.world_size == 1 or type(strategy) is DDPStrategy:
+        return True
+    return isinstance(strategy, ReplicaStrategy) and not isinstance(strategy, SequenceParallelStrategy)
 
 
 class Traffic:
-    """The bytes that a rank has sent: counted by the strategies of this package, and estimated for Lightning's DDP."""
+    """The bytes that a rank has sent: counted by the strategies of this package, and estimated for Lightning's DDP.
+
+    In a hosted run or at a bucket they are the bytes that have left the machine since this process has joined.
+    """
 
     def __init__(self, trainer: Any) -> None:
         strategy = trainer.strategy
-        self._per_step = 0
-        if type(strategy) is DDPStrategy and not _private.has_comm_hook(strategy):
+        self._rounds = rounds_of(trainer)
+        self._is_ddp = type(strategy) is DDPStrategy and not _private.has_comm_hook(strategy)
+        self._ddp_per_step = 0
+        # With several optimizers, a step has only some of the gradients.
+        if self._is_ddp or (has_whole_model(trainer) and len(trainer.optimizers) == 1):
             gradients = sum(p.nbytes for p in trainer.lightning_module.parameters() if p.requires_grad)
-            self._per_step = all_reduce_bytes(gradients, trainer.world_size)
+            self._ddp_per_step = all_reduce_bytes(gradients, trainer.world_size)
+
+    def counts(self, trainer: Any) -> tuple[int | None, int | None]:
+        """Return the bytes that were counted, and those that DDP would have sent; ``None`` for unknown ones."""
+        if self._rounds is not None:
+            reporter = self._rounds.reporter
+            if reporter is None:
+                return None, None
+            return reporter.counts.sent, reporter.counts.ddp_sent
+        ledger = ledger_of(trainer)
+        if ledger is None:
+            return None, None
+        if not self._ddp_per_step:
+            return ledger.total, None
+        return ledger.total, self._ddp_per_step * trainer.global_step
 
     def text(self, trainer: Any) -> str:
-        """Return the bytes so far, such as ``13.2 MB``, or ``~582 MB`` for an estimate; empty if they are not known."""
-        ledger = ledger_of(trainer)
-        if ledger is None and not self._per_step:
+        """Return the bytes so far, such as ``13.2 MB``, or ``~582 MB`` for an estimate; empty if there are none."""
+        if self._is_ddp and self._ddp_per_step:
+            return f"~{_written(self._ddp_per_step * trainer.global_step)}"
+        sent, _ = self.counts(trainer)
+        return _written(sent) if sent else ""
+
+    def summary(self, trainer: Any) -> str:
+        """Return :meth:`text` with the sender, and with the bytes of DDP."""
+        text = self.text(trainer)
+        if not text:
             return ""
-        sent = self._per_step * trainer.global_step if ledger is None else ledger.total
-        return "~" * (ledger is None) + fitting(BYTES, sent).written(sent)
+        if self._rounds is None or self._rounds.reporter is None:
+            text += f" by rank {trainer.global_rank}"
+        elif self._rounds.reporter.first_step:
+            text += f" by this machine since step {self._rounds.reporter.first_step}"
+        else:
+            text += " by this machine"
+        _, ddp = self.counts(trainer)
+        if ddp:
+            text += f"; DDP would have sent {_written(ddp)}"
+        return text
+
+
+def _written(nbytes: int) -> str:
+    return fitting(BYTES, nbytes).written(nbytes)

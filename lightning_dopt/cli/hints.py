@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from lightning_dopt.lightning import pytorch  # type: ignore[attr-defined]
+from lightning_dopt.lightning import fabric, pytorch  # type: ignore[attr-defined]
 
-_INFOS = ("💡 Tip:", "Loading `train_dataloader` to estimate", "`Trainer.fit` stopped: `max_")
-"""The last lines of a run replace the third."""
+_INFOS = re.compile(
+    "💡 Tip:|Loading `train_dataloader` to estimate"
+    "|`Trainer.fit` stopped: `max_"  # the last lines of a run say that
+    "|[GTHI]PU available: |LOCAL_RANK: |Initializing distributed: |-+\ndistributed_backend="  # and its first line this
+    r"|(\[rank: \d+\] )?Seed set to |Restoring states from "  # config.yaml has the seed, and "Restored" follows
+)
+_LOGGERS = (
+    f"{pytorch.__name__}.utilities.rank_zero",
+    f"{pytorch.__name__}.accelerators.cuda",
+    *(f"{fabric.__name__}.utilities.{name}" for name in ("rank_zero", "distributed", "seed")),
+)
 _WARNINGS = (
     r"`isinstance\(treespec, LeafSpec\)` is deprecated",  # in Lightning's own code
     r"\.fit\(ckpt_path=\"last\"\) is set, but there is no last checkpoint",  # `Outcome` says that without the hint
@@ -27,14 +37,15 @@ _OF_RECIPES = (
 @contextmanager
 def without_hints() -> Iterator[None]:
     """Within the block, Lightning's tips are not shown."""
-    logger = logging.getLogger(f"{pytorch.__name__}.utilities.rank_zero")
-    logger.addFilter(_is_news)
+    for name in _LOGGERS:
+        logging.getLogger(name).addFilter(_is_news)
     try:
         with warnings.catch_warnings():
             _ignore(_WARNINGS)
             yield
     finally:
-        logger.removeFilter(_is_news)
+        for name in _LOGGERS:
+            logging.getLogger(name).removeFilter(_is_news)
 
 
 def hide_hints_about(module: object, words: Sequence[str]) -> None:
@@ -48,7 +59,7 @@ def hide_hints_about(module: object, words: Sequence[str]) -> None:
 
 
 def _is_news(record: logging.LogRecord) -> bool:
-    return not str(record.msg).startswith(_INFOS)
+    return not _INFOS.match(str(record.msg))
 
 
 def _ignore(messages: tuple[str, ...]) -> None:

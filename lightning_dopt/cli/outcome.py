@@ -112,8 +112,8 @@ class Outcome(Callback):
             self._undo()
         if trainer.local_rank:
             return
-        sent = self._traffic.text(trainer) if self._first_step is not None else ""
-        rows = self._validation(trainer) | {"sent": sent and f"{sent} by rank {trainer.global_rank}"}
+        sent = self._traffic.summary(trainer) if self._first_step is not None else ""
+        rows = self._validation(trainer) | {"sent": sent}
         rows |= {"checkpoint": self._checkpoint(trainer), **next_steps}
         width = max(map(len, rows)) + 2
         lines = [head, *(f"  {name:<{width}}{text}" for name, text in rows.items() if text)]
@@ -122,9 +122,17 @@ class Outcome(Callback):
 
     def _validation(self, trainer: Any) -> dict[str, str]:
         last = self._log.validation
-        if last is None or last["value"] is None:
-            return {"validation": "no loss was logged"}
-        return {last["name"]: f"{last['value']:.4g}{_unless_now(trainer, last['step'])}"}
+        if last is None:
+            return {}
+        rows = {}
+        for name, value in {last["name"]: last["value"], **last.get("accuracies", {})}.items():
+            if value is None:
+                continue
+            rows[name] = f"{value:.4g}{_unless_now(trainer, last['step'])}"
+            untrained = self._log.untrained.get(name)
+            if untrained is not None and last["step"]:
+                rows[name] = f"{untrained:.4g} -> {rows[name]}"
+        return rows
 
     def _newest(self, trainer: Any) -> _Saved | None:
         points = [each.path for each in trainer.callbacks if isinstance(each, RestartPoints)]

@@ -15,7 +15,9 @@ from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.cli import names
+from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, without_hints
+from lightning_dopt.cli.opening import Opening
 from lightning_dopt.cli.outcome import Outcome
 from lightning_dopt.cli.parsers import OneLine, one_line
 from lightning_dopt.cli.run_log import RunLog
@@ -34,6 +36,7 @@ from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.resume.rank_files import HasStore
 from lightning_dopt.strategies.resume.whole_files import WholeFiles
+from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import BadInputError, recipe_imports, recipes
 
 if TYPE_CHECKING or PACKAGE == "lightning":
@@ -108,6 +111,8 @@ class DoptCLI(LightningCLI):
         """See ``LightningCLI``; a fit gets :class:`Progress`, unless the user has chosen a progress bar or none."""
         if self.subcommand != "fit" or not self._reports:
             return super().instantiate_trainer(**kwargs)
+        if self.config_init["fit"].get("trainer.enable_model_summary") is None:  # the first line counts the weights
+            kwargs.setdefault("enable_model_summary", False)
         own_bar = any(isinstance(callback, ProgressBar) for callback in self._given_callbacks())
         trainer: Any = super().instantiate_trainer(**kwargs)
         if not own_bar:
@@ -134,9 +139,10 @@ class DoptCLI(LightningCLI):
         command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None
         outcome = Outcome(log, command, kwargs.get("ckpt_path"))
         place = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)  # those stay last
-        trainer.callbacks[place:place] = [log, outcome]
+        trainer.callbacks[place:place] = [Opening(self.config["fit"].trainer.strategy), log, outcome]
         try:
-            trainer.fit(**kwargs)
+            with advice_as_options(trainer.strategy):
+                trainer.fit(**kwargs)
         except BaseException as error:
             outcome.interrupted(trainer, error)
             raise
@@ -156,7 +162,11 @@ def _follow_torchrun(trainer: Namespace) -> None:
     """Take ``devices`` and ``num_nodes`` from torchrun where they have their defaults. Lightning refuses a mismatch."""
     sizes = [os.environ.get(name, "") for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE")]
     alone = trainer.strategy == "auto" or "elastic" in str(trainer.strategy).lower()  # each process may be its own run
-    if "TORCHELASTIC_RUN_ID" not in os.environ or alone or not all(map(str.isdecimal, sizes)):
+    # `dopt slow --keep-going` sets all variables of torchrun but this one. There each node may be a site of its own.
+    has_launcher = "TORCHELASTIC_RUN_ID" in os.environ
+    if "GROUP_RANK" in os.environ and "SiteStrategy" not in str(trainer.strategy) and not hosted.is_launched():
+        has_launcher = True
+    if not has_launcher or alone or not all(map(str.isdecimal, sizes)):
         return
     world, local = map(int, sizes)
     if trainer.devices == "auto" and trainer.num_nodes in (1, world // local):

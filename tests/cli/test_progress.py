@@ -84,7 +84,10 @@ def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
     head, rows = last_lines(text)
     assert head.startswith("Finished at step 8, after ")
     assert float(rows["val/loss"]) == pytest.approx(logged("val/loss")[-1], rel=1e-3)
-    assert float(rows["sent"].removesuffix(" kB by rank 0")) == pytest.approx(
+    assert text.count("Training 66 weights with local_sgd on 1 machine (CPU, 2 ranks)\n") == 1
+    assert not re.search("PU available|FLOPs|Trainable params|processes registered|Initializing|Seed set", text)
+    # 8 steps of 66 floats
+    assert float(rows["sent"].removesuffix(" kB by rank 0; DDP would have sent 2.11 kB")) == pytest.approx(
         logged("comm/total_bytes")[-1] / 1e3, 0.01
     )
     assert rows["checkpoint"] == "saved/last.ckpt"
@@ -133,7 +136,7 @@ def test_each_kind_of_strategy_ends_with_its_bytes(strategy, sent, tmp_path):
     head, rows = last_lines(text)
     assert "step 4/4 | train/loss" in text
     assert head.startswith("Finished at step 4")
-    assert re.fullmatch(f"{sent} by rank 0", rows["sent"])
+    assert re.fullmatch(f"{sent} by rank 0(; DDP would have sent 1.06 kB)?", rows["sent"])
     assert Path(rows["checkpoint"]).exists()
 
 
@@ -242,7 +245,8 @@ def test_a_terminal_has_one_line_below_other_output(columns, tmp_path):
     seen = [line.rpartition("\x1b[K")[2] for line in text.split("\r\n")]
     (bar,) = [line for line in seen if "/12" in line]
     assert seen.index("from the module") < seen.index(bar)
-    assert re.search(r"12/12  loss \S+  \S+ samples/s" + r"  0:00 left  \S+ k?B  \d+% wait" * (columns == 80), bar)
+    assert re.search(r"12/12  loss \S+  \S+ samples/s" + r"  0:00 left" * (columns == 80), bar)
+    assert "wait" not in bar  # one process sends nothing
 
 
 def test_lines_continue_while_a_step_hangs(monkeypatch):

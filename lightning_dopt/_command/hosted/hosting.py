@@ -29,7 +29,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         folder.write(FOUNDER, folder.name)
     else:
         (folder.path / FOUNDER).unlink(missing_ok=True)
-    service = server.Host(folder.path, options.port, options.bind)
+    service = server.Host(folder.path, options.port, options.bind, name=folder.name)
     service.start()
     try:
         place = places.Place.of(service.invitation(inside))
@@ -54,6 +54,7 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
         raise ValueError(f"--address {options.address}: {error}") from None
     folder.write(INVITATION, public.word + "\n")
     launcher.say(f"serving at {public.address}; the invitation is in {folder.typed / INVITATION}, keep it secret")
+    launcher.say(f"to see all machines in a browser: {shlex.join(['dopt', 'watch', str(folder.typed)])}")
     launcher.say("on each other machine, run:")
     command = shlex.join(options.command) or "python train.py"
     print(f"\n  dopt join {public.word} -- {command}\n", flush=True)

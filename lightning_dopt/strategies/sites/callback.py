@@ -9,8 +9,9 @@ from torch import Tensor
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies._private import unwrap_optimizer
 from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.base.losses import validation_loss
 from lightning_dopt.strategies.base.meter import exact
-from lightning_dopt.strategies.sites.rounds import SiteRounds, count_of
+from lightning_dopt.strategies.sites.rounds import SiteRounds, count_of, length_of
 
 
 class RoundsCallback(Callback):
@@ -28,7 +29,7 @@ class RoundsCallback(Callback):
         """Before the first batch of a step, skip the steps that this site has no time for."""
         if self.rounds.active:
             self.rounds.before_step(may_skip=pl_module.automatic_optimization)
-            self.rounds.add_samples(count_of(pl_module, batch))
+            self.rounds.add_samples(count_of(pl_module, batch), length_of(batch))
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """Look for weights that the forward pass has written."""
@@ -48,3 +49,8 @@ class RoundsCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Validate the run's model; the strategy restores this site's weights after all callbacks."""
         self.rounds.before_validation()
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report the loss."""
+        if not trainer.sanity_checking:
+            self.rounds.add_validation(validation_loss(trainer.callback_metrics))

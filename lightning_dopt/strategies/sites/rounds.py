@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -30,6 +31,7 @@ from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.pretrained import Pretrained
+from lightning_dopt.strategies.sites.reporter import Reporter, devices_in_words
 from lightning_dopt.strategies.sites.runtime import joining, stopping
 from lightning_dopt.strategies.sites.runtime.joining import Entry
 from lightning_dopt.strategies.sites.runtime.layout import Layout
@@ -38,12 +40,14 @@ from lightning_dopt.strategies.sites.runtime.site import Site
 from lightning_dopt.strategies.sites.runtime.stores import Store, open_store
 from lightning_dopt.strategies.sites.tensors import SiteTensors, is_sharded
 from lightning_dopt.strategies.sites.writes import Writes
+from lightning_dopt_command import readings
 
 T = TypeVar("T")
 
 LABEL = "store"
 """Entry of the ledger."""
 GOODBYE_SECONDS = 5.0
+LAST_READING_SECONDS = 3.0
 ADVICE_SECONDS = 120.0
 """Time that a site must have waited before it advises longer rounds."""
 
@@ -65,6 +69,8 @@ class SiteRounds:
     """This site's entry into the run; on rank 0 only."""
     site: Site
     """The protocol of this site; on rank 0 only."""
+    reporter: Reporter | None = None
+    """On rank 0 only, once the site has joined."""
     loaders: SiteLoaders
     tensors: SiteTensors
     writes: Writes
@@ -94,7 +100,8 @@ class SiteRounds:
         self._counted = self._planned = self._next_sync = -1
         self._samples: Tensor | float = 0.0
         self._loss: Tensor | float = 0.0
-        self._batches = 0
+        self._batches = self._batch_lengths = 0
+        self._last_validation: tuple[float, int] | None = None
         self._since = 0.0
         self._reported = 0, 0
         self.numbers: dict[str, float] = {}
@@ -173,6 +180,15 @@ class SiteRounds:
         if owner != number or (began and not saved):
             reseed(number, began)
         self._follow(state)
+        if leader.background is not None:
+            trained = [present[name] for name in tensors.parameters]
+            devices = devices_in_words(trained[0].device, dist.get_world_size())
+            self.reporter = Reporter(self.site, devices, sum(each.numel() * each.element_size() for each in trained))
+            if (
+                self._last_validation is not None and self._last_validation[1] == loop.step
+            ):  # else not of the run's model
+                self.reporter.validated(*self._last_validation)
+            leader.background.run(self.reporter.start())
 
     def follow_optimizers(self) -> None:
         """Take the loop's present optimizers."""
@@ -253,8 +269,9 @@ class SiteRounds:
         self._jump(skips)
         self._planned = self.loop.step
 
-    def add_samples(self, count: Tensor | float) -> None:
-        """Add a batch to the site's weight; see :func:`count_of`."""
+    def add_samples(self, count: Tensor | float, length: int = 0) -> None:
+        """Add a batch to the site's weight; see :func:`count_of`. ``length`` is its number of samples, if that is known."""
+        self._batch_lengths += length
         self._samples = self._samples + count
 
     def add_loss(self, loss: Tensor, factor: float = 1.0) -> None:
@@ -262,6 +279,14 @@ class SiteRounds:
         if self.leader.leads and loss.numel() == 1:
             self._loss = self._loss + loss.detach().reshape(()).float() * factor
             self._batches += 1
+
+    def add_validation(self, loss: float | None) -> None:
+        """Note the loss of a validation for ``dopt status``, unless it is that of the last one."""
+        if loss is None or (self._last_validation is not None and self._last_validation[0] == loss):
+            return
+        self._last_validation = loss, self.loop.step
+        if self.reporter is not None:
+            self.reporter.validated(loss, self.loop.step)
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Look for weights that the forward pass has written, unless the optimizer may have changed some since."""
@@ -302,7 +327,11 @@ class SiteRounds:
                 samples if math.isfinite(samples) else 0.0,
                 float(self._loss) / self._batches if self._batches else math.nan,
             )
-        self._samples, self._loss, self._batches = 0.0, 0.0, 0
+        if self.reporter is not None and math.isfinite(samples):
+            lengths = self._batch_lengths * dist.get_world_size()
+            self.reporter.trained(lengths or samples, samples, float(self._loss), self._batches)
+        self._samples = self._loss = 0.0
+        self._batches = self._batch_lengths = 0
 
     def _sync(self, make: Callable[[], Coroutine[Any, Any, dict[str, Any]]]) -> None:
         self.tensors.check()
@@ -314,6 +343,8 @@ class SiteRounds:
         self.writes.synced()
         self._own_validated_at = -1
         self._ledger.stalled(LABEL, time.perf_counter() - began)
+        if self.reporter is not None:
+            self.reporter.synced(self._ledger.entry(LABEL).stall_s - self._waited_before, sum(self._reported))
         self._tell_of_waiting()
         if state["spoiled"]:  # its moments are not finite either
             for optimizer in self._copies.optimizers:
@@ -338,10 +369,7 @@ class SiteRounds:
     def _state(self) -> dict[str, Any]:
         """Count the bytes sent, and return the state that all ranks need after a sync."""
         site, traffic = self.site, self.site.client.traffic
-        payload, overhead = self._reported
-        # The overhead consists of snapshots, offers and records.
-        self._reported = (site.sender.payload, max(overhead, traffic.sent - site.sender.payload))
-        self._ledger.sent(LABEL, self._reported[0] - payload, self._reported[1] - overhead)
+        self._count_bytes()
         numbers = {
             "comm/sites": len({offer.number for offer in site.head.counted}),
             "comm/late_rounds": site.standing.late,
@@ -352,6 +380,18 @@ class SiteRounds:
         }
         place = {"step": site.step, "next": site.next_sync, "model": site.model_id}
         return place | {"ended": site.ended, "spoiled": site.spoiled, "log": numbers}
+
+    def _count_bytes(self) -> None:
+        """Add to the ledger what has left this machine. The overhead consists of snapshots, offers and records."""
+        client, encoded = self.site.client, self.site.sender.payload
+        payload, overhead = self._reported
+        served = client.store.served()
+        if served is None:
+            self._reported = encoded, max(overhead, client.traffic.sent - encoded)
+        else:  # the host writes to its own disk, and sends only what other machines fetch
+            fetched = min(encoded, served - overhead)
+            self._reported = fetched, served - fetched
+        self._ledger.sent(LABEL, self._reported[0] - payload, self._reported[1] - overhead)
 
     def _follow(self, state: dict[str, Any]) -> None:
         self._jump(state["step"] - self.loop.step)
@@ -461,15 +501,18 @@ class SiteRounds:
         store, self._store = self._store, None
         if active and self.leader.leads:  # after a signal or an error
             self._say_goodbye(self.site.leave())
+        if store is not None and self.reporter is not None:
+            state = readings.STOPPED if active or self.site.stopped else readings.FINISHED
+            self._say_goodbye(self.reporter.end(state), LAST_READING_SECONDS)
         if store is not None:  # a host would wait for this machine
             self._say_goodbye(store.close())
         self.leader.close(failed)
 
-    def _say_goodbye(self, goodbye: Coroutine[Any, Any, None]) -> None:
+    def _say_goodbye(self, goodbye: Coroutine[Any, Any, None], seconds: float = GOODBYE_SECONDS) -> None:
         """Run a last request on rank 0, if the store answers soon."""
         assert self.leader.background is not None
         with contextlib.suppress(OSError, asyncio.TimeoutError):
-            self.leader.background.run(asyncio.wait_for(goodbye, GOODBYE_SECONDS))
+            self.leader.background.run(asyncio.wait_for(goodbye, seconds))
 
 
 def count_of(module: nn.Module, batch: Any) -> Tensor | float:

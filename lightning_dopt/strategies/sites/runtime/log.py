@@ -18,6 +18,7 @@
     founder                       the name of the only site that may bring the first model; `dopt host` writes it
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
+    readings/<site>/<count>       speed, losses and bytes of a site, only for ``dopt status`` and ``dopt watch``
     stop/<random>                 written by ``dopt stop``
 
 ``<site>`` is the site's number and a random part for each start.

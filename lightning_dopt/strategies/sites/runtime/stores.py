@@ -78,6 +78,14 @@ class Store(ABC):
         """Return the seconds since the last sign of life from the store; ``None`` if only whole requests tell."""
         return None
 
+    def served(self) -> int | None:
+        """Return the bytes that the store has sent to other machines, if this machine is its host."""
+        return None
+
+    async def clock(self) -> float | None:
+        """Ask the store for its time, in seconds since the epoch; ``None`` if it has no clock."""
+        return None
+
     async def close(self) -> None:
         """Release connections."""
         return

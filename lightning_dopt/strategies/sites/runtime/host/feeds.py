@@ -28,6 +28,8 @@ class Feeds:
         self._journal = journal
         self.heard: dict[str, tuple[str, float]] = {}
         """The machine's name and the time of its last message, for each named client that has not said goodbye."""
+        self.served = 0
+        """Bytes that the feeds have sent to other machines."""
 
     async def serve(
         self,
@@ -48,7 +50,7 @@ class Feeds:
             after: The last change that the client has; ``None`` if it has nothing of this epoch.
             moving: Returns the client's requests that make progress.
         """
-        sender = asyncio.create_task(self._send(socket, after, moving))
+        sender = asyncio.create_task(self._send(socket, connection, after, moving))
         try:
             while True:
                 self._hear(client, name)
@@ -69,7 +71,9 @@ class Feeds:
         others = [(other, last) for other, last in self.heard.items() if last[0] != name]
         self.heard = dict([*others[-VISITORS:], (client, (name, time.monotonic()))])
 
-    async def _send(self, socket: web.WebSocketResponse, after: int | None, moving: Callable[[], list[str]]) -> None:
+    async def _send(
+        self, socket: web.WebSocketResponse, connection: Connection, after: int | None, moving: Callable[[], list[str]]
+    ) -> None:
         encoder, reported = Encoder(), time.monotonic()
         with contextlib.suppress(ConnectionError):
             while True:
@@ -78,6 +82,8 @@ class Feeds:
                 after = self._journal.sequence
                 for start in range(0, len(data), MESSAGE):
                     await socket.send_bytes(data[start : start + MESSAGE])
+                if not connection.is_own:
+                    self.served += len(data)
                 if time.monotonic() - reported >= wire.KEEPALIVE / 2:
                     reported = time.monotonic()
                     if requests := moving():

@@ -33,9 +33,13 @@ class RequestError(Exception):
 
 
 class Handlers:
-    """Checks the credential of each request, and then answers it."""
+    """Checks the credential of each request, and then answers it. ``name`` is that of the hosting machine."""
 
-    def __init__(self, listener: Listener, objects: Objects) -> None:
+    def __init__(self, listener: Listener, objects: Objects, name: str = "") -> None:
+        self._name = name
+        self._own_client: str | None = None
+        self._served = 0
+        """Bytes of objects that have been sent to other machines."""
         self._listener, self._objects = listener, objects
         self.uploads = Uploads(objects)
         self.feeds = Feeds(objects.journal)
@@ -46,6 +50,7 @@ class Handlers:
             ("GET", "/object"): self._object,
             ("GET", "/upload"): self._upload,
             ("GET", "/list"): self._list,
+            ("GET", "/clock"): self._clock,
             ("POST", "/put"): self._write,
             ("POST", "/create"): self._write,
             ("POST", "/delete"): self._delete,
@@ -62,6 +67,9 @@ class Handlers:
         route = self._routes.get((request.method, request.path))
         if route is None:
             return _refusal(400, "the host does not know this request; use the same release on all machines")
+        if self._name and request.headers.get(wire.SITE) == self._name:
+            self._own_client = request.headers.get(wire.CLIENT)
+        connection.is_own = request.headers.get(wire.CLIENT, "") == self._own_client
         connection.waiting_since = None
         self._running[connection] = request.headers.get(wire.CLIENT, ""), request.headers.get(wire.REQUEST, "")[:20]
         try:
@@ -80,7 +88,14 @@ class Handlers:
 
     def _headers(self, connection: Connection) -> dict[str, str]:
         journal = self._objects.journal
-        return {wire.EPOCH: journal.epoch, wire.SEQUENCE: str(journal.sequence), wire.CONGESTION: connection.congestion}
+        headers = {
+            wire.EPOCH: journal.epoch,
+            wire.SEQUENCE: str(journal.sequence),
+            wire.CONGESTION: connection.congestion,
+        }
+        if connection.is_own:
+            headers[wire.SERVED] = str(self._served + self.feeds.served)
+        return headers
 
     def _json(self, connection: Connection, value: object) -> web.Response:
         return web.Response(body=json.dumps(value, separators=(",", ":")).encode(), headers=self._headers(connection))
@@ -120,6 +135,8 @@ class Handlers:
                 while left and (block := await asyncio.to_thread(file.read, min(left, wire.BLOCK))):
                     await connection.wait(response.write(block))
                     left -= len(block)
+                    if not connection.is_own:
+                        self._served += len(block)
             except OSError:
                 pass  # it is too late for an error status
             if left:
@@ -164,6 +181,9 @@ class Handlers:
         if folder:
             _key(folder)
         return self._json(connection, await self._objects.lengths(folder))
+
+    async def _clock(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
+        return self._json(connection, time.time())
 
     async def _delete(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
         blocks = _body(request, connection, wire.DELETIONS * (wire.KEY_LENGTH + 1))

@@ -54,6 +54,9 @@ class Link:
         """The congestion controls with which this machine and the host send."""
         self.is_relayed = proxy is not None
         """Whether a proxy sends on a part of the way, with a congestion control of its own."""
+        self.served: int | None = None
+        """On the hosting machine, the bytes that the host has sent to the others since this link began."""
+        self._served_before: int | None = None
         self._name = name
         self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion)
         self.dialer = self._dial()
@@ -205,6 +208,11 @@ class Link:
         if epoch != self._needed[0] or sequence > self._needed[1]:
             self._needed = epoch, sequence
         self.host_congestion = headers[wire.CONGESTION]
+        if wire.SERVED in headers:
+            served = int(headers[wire.SERVED])
+            if self._served_before is None:
+                self._served_before = served
+            self.served = max(self.served or 0, served - self._served_before)  # answers may overtake each other
 
     async def _keep(self) -> None:
         try:

@@ -38,6 +38,8 @@ class Connection:
     address: str
     congestion: str
     admitted: bool = False
+    is_own: bool = False
+    """Whether its client runs on the hosting machine. The address does not tell, since a tunnel ends on loopback."""
     waiting_since: float | None = field(default_factory=time.monotonic)
     """Since when the host has waited for the client; ``None`` while the host works on a request."""
 

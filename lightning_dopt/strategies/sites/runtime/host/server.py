@@ -47,13 +47,21 @@ class Host:
         port: The TCP port; 0 takes a free one.
         bind: The address to listen on; empty for all.
         congestion: The congestion control to ask for. If the system refuses it, its default stays.
+        name: The name under which this machine trains. That client is told how many bytes the host has sent to the others.
     """
 
     def __init__(
-        self, folder: str | os.PathLike[str], port: int = 0, bind: str = "", *, congestion: str = wire.BBR
+        self,
+        folder: str | os.PathLike[str],
+        port: int = 0,
+        bind: str = "",
+        *,
+        congestion: str = wire.BBR,
+        name: str = "",
     ) -> None:
         self.folder = Path(folder).expanduser().absolute()
         self.port = port
+        self._name = name
         self._bind, self._congestion = bind, congestion
         self._identity: Identity | None = None
         self._handlers: Handlers | None = None
@@ -115,7 +123,7 @@ class Host:
     async def _serve(self, port: socket.socket, identity: Identity, ready: Future[Callable[[], object]]) -> None:
         objects = Objects(self.folder)
         listener = Listener(port, identity.context, identity.secret, self._congestion)
-        self._handlers = handlers = Handlers(listener, objects)
+        self._handlers = handlers = Handlers(listener, objects, self._name)
         server = web.Server(
             handlers.answer,
             logger=_log,

@@ -98,6 +98,16 @@ class HostStore(Store):
             return 0.0
         return self._link.silence()
 
+    def served(self) -> int | None:
+        """See :class:`Store`. They are counted from this client's first contact to the host's last answer."""
+        if self._link is None:
+            return None
+        return self._link.served
+
+    async def clock(self) -> float:
+        """See :class:`Store`."""
+        return float(await self._linked().ask("GET", "/clock", {}))
+
     async def close(self) -> None:
         """See :class:`Store`. The host then no longer lists this machine."""
         link, self._link = self._link, None

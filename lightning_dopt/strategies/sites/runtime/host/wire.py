@@ -8,6 +8,7 @@
     GET  /upload?upload=                the ranges of an upload that have arrived
     GET  /list?key=                     the lengths of the objects below a folder
     POST /delete                        a list of keys
+    GET  /clock                         the host's time
 
 The feed begins with the headers of an answer, in JSON. Its binary messages are frames, and its later text messages list the
 client's requests that make progress at the host. The client sends an empty message each second.
@@ -38,6 +39,8 @@ TAG = "Dopt-Tag"
 """Header of an answer: differs between two objects of one key, also after a restart of the host."""
 CONGESTION = "Dopt-Congestion"
 """Header of an answer: the congestion control with which the host sends."""
+SERVED = "Dopt-Served"
+"""Header of an answer to the hosting machine: the bytes of objects and feeds that the host has sent to all others."""
 
 LARGEST = 16 << 30
 """Bytes of an object."""

@@ -1,0 +1,33 @@
+"""Find the losses among the metrics that a module has logged."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+_VALIDATION = re.compile(r"(?<![a-z])(val(?!ue)|eval|dev(?![a-z]))")
+
+
+def is_of_validation(name: str) -> bool:
+    """Return whether a metric has a name such as ``val/loss`` or ``eval_accuracy``."""
+    return _VALIDATION.search(name.lower()) is not None
+
+
+def loss_name(metrics: Mapping[str, Any], validation: bool) -> str | None:
+    """Return the shortest name with ``loss`` among the metrics of training, or of validation."""
+    names = [name for name in metrics if "loss" in name.lower() and not name.endswith("_epoch")]
+    return min((name for name in names if is_of_validation(name) == validation), key=len, default=None)
+
+
+def scalar(value: Any) -> float | None:
+    """Return a number, or a tensor with one element, as a float; ``None`` for anything else."""
+    is_number = isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
+    return float(value) if is_number else None
+
+
+def validation_loss(metrics: Mapping[str, Any]) -> float | None:
+    """Return the loss of the last validation; ``None`` if there is none."""
+    return scalar(metrics.get(loss_name(metrics, validation=True) or ""))

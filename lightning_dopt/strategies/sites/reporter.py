@@ -1,0 +1,163 @@
+"""Writes the readings of a site into its store, in the background. No step and no round waits for them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import torch
+
+from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.strategies.sites.runtime.client import Client
+from lightning_dopt.strategies.sites.runtime.site import Site
+from lightning_dopt.strategies.sites.runtime.stores import BucketStore
+from lightning_dopt_command import readings
+
+BUCKET_SECONDS = 30.0
+"""Time between two readings where requests are billed."""
+_FEW_SITES = 8
+"""With more sites, readings become less frequent, so that their number in a second stays the same."""
+
+
+def devices_in_words(device: torch.device, ranks: int) -> str:
+    """Name the devices of a machine, such as ``2 x NVIDIA L4``."""
+    name = device.type.upper()
+    if device.type == "cuda":
+        name = torch.cuda.get_device_name(device)
+    if ranks == 1:
+        return name
+    if device.type == "cpu":
+        return f"CPU, {ranks} ranks"
+    return f"{ranks} x {name}"
+
+
+class Reporter:
+    """Counts in the thread that trains, and writes in the site's event loop.
+
+    Args:
+        site: A site that has joined.
+        devices: Its devices, in words.
+        gradient_bytes: The size of all gradients, which DDP would average in each step.
+    """
+
+    _writing: asyncio.Future[None]
+
+    def __init__(self, site: Site, devices: str, gradient_bytes: int) -> None:
+        self._site, self._store = site, site.client.store
+        self._gradient_bytes = gradient_bytes
+        self.first_step = site.step
+        self.counts = readings.Reading(site.options.name, site.member.site, device=devices, step=site.step)
+        """The counts as of the last sync. Only the thread that trains replaces them."""
+        self._losses = readings.LossSum()
+        self._samples = self._weight = 0.0
+        self._began = time.perf_counter()
+        # With a client of its own, a failing reading neither warns nor counts as silence of the store.
+        self._client = Client(self._store, timeout=0.0, warn=lambda line: None)
+        self._client.envelope = site.client.envelope
+        self._client.traffic = site.client.traffic
+        self._numbers = count()
+        self._kept: dict[int, readings.Reading] = {}
+        self._stored: set[int] = set()
+        self._pings: deque[tuple[float, float]] = deque(maxlen=12)
+        """The last round trips to a host, each with the seconds by which the host's clock is ahead."""
+
+    # ------------------------------------------------------------------ in the thread that trains
+
+    def trained(self, samples: float, weight: float, loss_sum: float, batches: int) -> None:
+        """Count the batches since the last call. ``weight`` is what they add to the site's weight in a round."""
+        self._samples += samples
+        self._weight += weight
+        self._losses.add(loss_sum, batches)
+
+    def synced(self, waited: float, sent: int) -> None:
+        """Update :attr:`counts`, with the seconds and bytes since this process has joined."""
+        site, before = self._site, self.counts
+        machines = {site.member.number} | {offer.number for offer in site.head.offers}
+        ddp_sent = (site.step - before.step) * all_reduce_bytes(self._gradient_bytes, len(machines))
+        dropped = site.standing.dropped / site.layout.rounds_per_period  # each fragment counts the samples again
+        self.counts = replace(
+            before,
+            step=site.step,
+            seconds=time.perf_counter() - self._began,
+            samples=self._samples,
+            dropped=self._samples * min(1.0, dropped / (self._weight or 1.0)),
+            waited=waited,
+            sent=sent,
+            ddp_sent=(before.ddp_sent or 0) + ddp_sent,
+            **self._losses.fields,
+        )
+
+    def validated(self, loss: float, step: int) -> None:
+        """Note the loss of a validation."""
+        self.counts = replace(self.counts, val_loss=loss, val_step=step)
+
+    # ------------------------------------------------------------------ in the event loop
+
+    async def start(self) -> None:
+        """Begin to write readings."""
+        self._take(readings.TRAINING)
+        self._writing = asyncio.ensure_future(self._keep_writing())
+
+    async def end(self, state: str) -> None:
+        """Write the last reading, unless the store is away."""
+        self._writing.cancel()
+        self._take(state)
+        if not self._site.pace.is_alone:
+            await self._write()
+
+    async def _keep_writing(self) -> None:
+        writing = asyncio.ensure_future(self._write())
+        try:
+            while True:
+                await asyncio.sleep(self._every)
+                self._take(readings.ALONE if self._site.pace.is_alone else readings.TRAINING)
+                if writing.done():
+                    writing = asyncio.ensure_future(self._write())
+        finally:
+            writing.cancel()
+
+    @property
+    def _every(self) -> float:
+        seconds = BUCKET_SECONDS if isinstance(self._store, BucketStore) else readings.EVERY
+        return seconds * max(1.0, len(self._site.head.offers) / _FEW_SITES)
+
+    def _take(self, state: str) -> None:
+        site = self._site
+        now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
+        if site.layout.fitted:
+            now["bits"] = site.layout.setting_after(site.head).bits
+        if self._store.served() is None:  # the host reaches its store without a link
+            now["mbit"] = site.pace.upload_rate * 8e-6 or None
+            now["round_trip"] = min([seconds for seconds, _ in self._pings] or site.pace.requests, default=None)
+        self._kept[next(self._numbers)] = replace(self.counts, time=time.time(), every=self._every, state=state, **now)
+        readings.thin(self._kept)
+
+    async def _write(self) -> None:
+        """Make the store hold the kept readings. What fails is tried again with the next one, as after an outage."""
+        with contextlib.suppress(OSError):
+            ahead = await self._ping()
+            for number, reading in reversed(list(self._kept.items())):
+                if number not in self._stored:
+                    await self._client.write(self._key(number), replace(reading, time=reading.time + ahead).encoded)
+                    self._stored.add(number)
+            dropped = self._stored - self._kept.keys()
+            await self._client.delete([self._key(number) for number in dropped])
+            self._stored -= dropped
+
+    async def _ping(self) -> float:
+        """Time a round trip to the host, and return the seconds by which its clock is ahead."""
+        began = time.monotonic()
+        clock = await self._store.clock()
+        if clock is None:
+            return 0.0
+        seconds = time.monotonic() - began
+        self._pings.append((seconds, clock + seconds / 2 - time.time()))
+        return min(self._pings)[1]
+
+    def _key(self, number: int) -> str:
+        return f"{readings.FOLDER}/{self.counts.start}/{number:010}"
