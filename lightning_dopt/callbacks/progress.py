@@ -175,7 +175,8 @@ class Progress(ProgressBar):
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note what the rank is doing."""
-        self._doing = "validating", time.monotonic()
+        doing = "validating before training" if trainer.sanity_checking else "validating"
+        self._doing = doing, time.monotonic()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note the results."""

@@ -22,7 +22,7 @@ _PLAINER = {
     r"Problem with given class_path '[\w.]*?(\w+)': the following arguments are required: (\w+)": r"\1 needs an argument, \2",
 }
 """Error texts of jsonargparse, and their replacements."""
-_UNITS = {"k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
+_UNITS = {"k": 1e3, "K": 1e3, "m": 1e6, "M": 1e6, "b": 1e9, "B": 1e9, "G": 1e9, "T": 1e12}
 
 
 class OneLine(Tolerant):
@@ -73,11 +73,11 @@ def one_line(message: str) -> str:
 
 def count(value: str | int) -> int:
     """Parse a positive integer, also in the forms ``10e6``, ``10k``, ``1.3M`` or ``7B``."""
-    digits, unit = re.fullmatch(r"(.*?)([kKMBGT]?)", str(value).strip(), re.DOTALL).groups()  # type: ignore[union-attr]
+    digits, unit = re.fullmatch(r"(.*?)([kKmMbBGT]?)", str(value).strip(), re.DOTALL).groups()  # type: ignore[union-attr]
     try:
         number = float(digits) * _UNITS.get(unit, 1.0)
     except ValueError:
         number = 0.0
     if not 1 <= number < 1e18 or abs(number - round(number)) > 1e-9 * number:
-        raise ArgumentTypeError(f"{value} must be a whole number of at least 1, such as 8, 10e6, 1.3M or 7B")
+        raise ArgumentTypeError(f"{value} must be a whole number of at least 1, such as 8, 10e6, 12k, 1.3M or 7B")
     return round(number)

@@ -33,7 +33,7 @@ class RunLog(Callback):
         self._latencies_before = 0
         self._before = 0.0
         self._started: float | None = None
-        self._logs = False
+        self._logs = self._is_untrained = False
         self._logged = -1
 
     @property
@@ -61,14 +61,16 @@ class RunLog(Callback):
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Start the clock. ``CommReport`` logs the same and more."""
         self._started = time.monotonic()
+        self._is_untrained = not trainer.global_step  # a machine that joins a run moves to its step after this hook
         self._logs = trainer.is_global_zero and not any(isinstance(each, CommReport) for each in trainer.callbacks)
         if self._logs:
             log_facts(trainer, pl_module)
 
     def on_train_batch_start(self, trainer: Any, pl_module: LightningModule, *_: Any) -> None:
         """Keep the results of a validation that the module has run by itself before training."""
-        if not trainer.global_step and self.validation is None:
-            self._keep_validation(trainer)
+        if self._is_untrained:
+            self._is_untrained = False
+            self._keep_validation(trainer, step=0)
 
     def on_train_batch_end(self, trainer: Any, pl_module: LightningModule, *_: Any) -> None:
         """Log the time with the training metrics."""
@@ -79,7 +81,7 @@ class RunLog(Callback):
         """Keep the loss, and log the time with it."""
         if trainer.sanity_checking:
             return
-        self._keep_validation(trainer)
+        self._keep_validation(trainer, trainer.global_step)
         self._log(trainer, logged_step(trainer))
 
     def on_train_epoch_end(self, trainer: Any, pl_module: LightningModule) -> None:
@@ -92,17 +94,17 @@ class RunLog(Callback):
         metrics = trainer.callback_metrics
         name = loss_name(metrics, validation=True)
         if name and (self.validation is None or self.validation["value"] != scalar(metrics[name])):
-            self._keep_validation(trainer)
+            self._keep_validation(trainer, trainer.global_step)
 
-    def _keep_validation(self, trainer: Any) -> None:
+    def _keep_validation(self, trainer: Any, step: int) -> None:
         metrics = trainer.callback_metrics
         name = loss_name(metrics, validation=True)
         if name is None:
             return
         loss = scalar(metrics[name])
         accuracies = {key: scalar(metrics[key]) for key in metrics if is_of_validation(key) and _ACCURACY.search(key)}
-        self.validation = {"name": name, "value": loss, "step": trainer.global_step, "accuracies": accuracies}
-        if not trainer.global_step:
+        self.validation = {"name": name, "value": loss, "step": step, "accuracies": accuracies}
+        if not step:
             self.untrained = {name: loss, **accuracies}
 
     def _latencies(self, trainer: Any) -> int:

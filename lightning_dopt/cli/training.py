@@ -14,7 +14,7 @@ from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-define
 from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
-from lightning_dopt.cli import names
+from lightning_dopt.cli import experiment, names
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, without_hints
 from lightning_dopt.cli.opening import Opening
@@ -76,6 +76,17 @@ class DoptCLI(LightningCLI):
         parser.dump_header = [*(parser.dump_header or []), HEADER]
         return parser
 
+    @property
+    def _is_own_command(self) -> bool:
+        """Whether this is a command of ``dopt``. A user's subclass may have its own options of the same names as ours."""
+        return type(self).__module__.startswith("lightning_dopt.cli.")
+
+    def add_core_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
+        """See ``LightningCLI``; also adds the options that only ``dopt`` has."""
+        super().add_core_arguments_to_parser(parser)
+        if self._is_own_command:
+            experiment.add_name(parser)
+
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
         """See ``LightningCLI``; also takes short names, and names of recipes."""
         if isinstance(args, (dict, Namespace)):
@@ -84,6 +95,9 @@ class DoptCLI(LightningCLI):
             self._words = sys.argv[1:] if args is None else args
             words = recipes.with_files(self._words)
             self.config = parser.parse_args(names.options(words, within=names.STRATEGY))
+        if self._is_own_command:
+            command = self.config.get("subcommand")
+            experiment.apply_name(self.config[command] if command else self.config)
 
     def instantiate_classes(self) -> None:
         """See ``LightningCLI``; reports errors of a configuration that type checks cannot find."""

@@ -28,6 +28,8 @@ class RoundsCallback(Callback):
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Before the first batch of a step, skip the steps that this site has no time for."""
         if self.rounds.active:
+            if not trainer.global_step:  # the module may have validated by itself
+                self.rounds.add_validation(validation_loss(trainer.callback_metrics))
             self.rounds.before_step(may_skip=pl_module.automatic_optimization)
             self.rounds.add_samples(count_of(pl_module, batch), length_of(batch))
 

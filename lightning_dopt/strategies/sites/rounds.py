@@ -101,7 +101,6 @@ class SiteRounds:
         self._samples: Tensor | float = 0.0
         self._loss: Tensor | float = 0.0
         self._batches = self._batch_lengths = 0
-        self._last_validation: tuple[float, int] | None = None
         self._since = 0.0
         self._reported = 0, 0
         self.numbers: dict[str, float] = {}
@@ -184,10 +183,6 @@ class SiteRounds:
             trained = [present[name] for name in tensors.parameters]
             devices = devices_in_words(trained[0].device, dist.get_world_size())
             self.reporter = Reporter(self.site, devices, sum(each.numel() * each.element_size() for each in trained))
-            if (
-                self._last_validation is not None and self._last_validation[1] == loop.step
-            ):  # else not of the run's model
-                self.reporter.validated(*self._last_validation)
             leader.background.run(self.reporter.start())
 
     def follow_optimizers(self) -> None:
@@ -281,11 +276,8 @@ class SiteRounds:
             self._batches += 1
 
     def add_validation(self, loss: float | None) -> None:
-        """Note the loss of a validation for ``dopt status``, unless it is that of the last one."""
-        if loss is None or (self._last_validation is not None and self._last_validation[0] == loss):
-            return
-        self._last_validation = loss, self.loop.step
-        if self.reporter is not None:
+        """Note the loss of a validation for ``dopt status``."""
+        if loss is not None and self.reporter is not None:
             self.reporter.validated(loss, self.loop.step)
 
     def before_update(self, optimizer: Optimizer) -> None:
