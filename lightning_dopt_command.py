@@ -16,9 +16,11 @@ if TYPE_CHECKING:
         __version__,
         emulated,
         main,
+        overview,
         readings,
         recipe_imports,
         recipes,
+        sites,
         slow,
     )
 
@@ -28,9 +30,11 @@ if TYPE_CHECKING:
         "__version__",
         "emulated",
         "main",
+        "overview",
         "readings",
         "recipe_imports",
         "recipes",
+        "sites",
         "slow",
     ]
 

@@ -22,6 +22,8 @@ KEPT = 200
 TRAINING, ALONE, FINISHED, STOPPED = "training", "cut off", "finished", "stopped"
 _NEWEST = 12
 """Readings that are never dropped, since the present speed follows from them."""
+_MISSED = 4
+"""Readings that a machine misses before it counts as silent."""
 _LONGEST_TEXT = 200
 
 
@@ -60,6 +62,10 @@ class Reading:
     round_trip: float | None = None
     sync_every: int | None = None
     bits: int | None = None
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether a further reading should have come by now."""
+        return self.state not in (FINISHED, STOPPED) and now - self.time > _MISSED * self.every
 
     @cached_property
     def encoded(self) -> bytes:

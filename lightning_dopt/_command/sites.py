@@ -10,15 +10,19 @@ from types import ModuleType
 
 from . import BadInputError
 
-_PACKAGE = f"{__name__}_package"
+
+def without_torch(folder: str, name: str) -> ModuleType:
+    """Import a module that needs no torch from a folder of ``lightning_dopt``."""
+    alias = f"{__name__}_{Path(folder).name}"
+    if alias not in sys.modules:  # under its own name the folder would import its parent first
+        package = sys.modules[alias] = ModuleType(alias)
+        package.__path__ = [str(Path(__file__).parents[1] / folder)]
+    return import_module(f"{alias}.{name}")
 
 
 def runtime(name: str) -> ModuleType:
     """Import a module of ``lightning_dopt.strategies.sites.runtime`` that needs no torch."""
-    if _PACKAGE not in sys.modules:  # under its own name the folder would import its parent first
-        package = sys.modules[_PACKAGE] = ModuleType(_PACKAGE)
-        package.__path__ = [str(Path(__file__).parents[1] / "strategies" / "sites" / "runtime")]
-    return import_module(f"{_PACKAGE}.{name}")
+    return without_torch("strategies/sites/runtime", name)
 
 
 def answer(command: str, words: Sequence[str]) -> str:
@@ -27,7 +31,9 @@ def answer(command: str, words: Sequence[str]) -> str:
     Raises:
         BadInputError: there is no such run, or its store cannot be reached.
     """
+    from .overview import commands  # it imports this module
+
     try:
-        return str(runtime("status").command(command, words))
+        return commands.command(command, words)
     except (ValueError, OSError, ImportError) as error:
         raise BadInputError(runtime("places").without_invitation(str(error))) from error

@@ -11,6 +11,7 @@ from lightning_dopt.callbacks.low_rank import LowRank
 from lightning_dopt.callbacks.mergeability import Mergeability
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.restart_points import RestartPoints
+from lightning_dopt.callbacks.run_status import RunStatus
 from lightning_dopt.contrib.federated.callback import ClientErrors
 from lightning_dopt.contrib.measures.backward_lens import BackwardLens
 from lightning_dopt.contrib.measures.landscape import FlowSharpness, Lojasiewicz
@@ -34,5 +35,6 @@ __all__ = [
     "Mergeability",
     "Progress",
     "RestartPoints",
+    "RunStatus",
     "Teleport",
 ]

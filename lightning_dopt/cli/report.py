@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
 from lightning_dopt.cli.parsers import OneLine, count
-from lightning_dopt.cli.report_page import Options, page, runs
+from lightning_dopt.cli.report_page import Options, machines, page, runs
 from lightning_dopt.comm import Link
+from lightning_dopt.strategies.sites.runtime.places import without_invitation
+from lightning_dopt_command import overview
 
 
 def report(arguments: Sequence[str]) -> str:
@@ -15,10 +19,41 @@ def report(arguments: Sequence[str]) -> str:
     given = _parser().parse_args(list(arguments))
     link = Link(given.mbit, given.ms) if given.mbit or given.ms else None
     options = Options(link, given.train, given.val, given.parameters, given.n)
-    found = runs([Path(folder) for folder in given.runs], options)
+    stored = [address for address in given.runs if overview.sources.is_stored(address)]
+    folders = [address for address in given.runs if address not in stored]
+    try:
+        glances = [asyncio.run(_read(overview.sources.Stored(address))) for address in stored]
+    except ValueError as error:
+        raise ValueError(without_invitation(str(error))) from None
+    found = [machines.as_run(glance) for glance in glances]
+    if folders:
+        found += runs([Path(folder) for folder in folders], options)
+    glance = None
+    if len(found) == 1:
+        glance = glances[0] if glances else _of_logs(folders[0])
+    for run in found:
+        if link is not None and not run.link_seconds:
+            why = "; ".join(note for note in run.notes if "not logged" in note or "needs" in note)
+            warnings.warn(f"{run.name}: --mbit and --ms have no effect: {why}", stacklevel=1)
     file = Path(given.output)
-    file.write_text(page(found, link), encoding="utf-8")
+    file.write_text(page(found, link, glance=glance), encoding="utf-8")
     return f"{file}: {', '.join(run.name for run in found)}"
+
+
+async def _read(source: overview.sources.Stored) -> overview.Overview:
+    try:
+        return await source.read()
+    finally:
+        await source.close()
+
+
+def _of_logs(folder: str) -> overview.Overview | None:
+    """Return the machines of the run in a folder, unless it has no readings, or also those of other runs."""
+    logs = overview.sources.Logs(folder)
+    glance = logs.overview()
+    if logs.runs == 1:
+        return glance
+    return None
 
 
 def _parser() -> OneLine:
@@ -26,7 +61,9 @@ def _parser() -> OneLine:
         prog="dopt report",
         description="Compare runs by loss, bytes and time on one HTML page, from the files of CSVLogger or TensorBoardLogger.",
     )
-    parser.add_argument("runs", nargs="+", metavar="RUN", help="folder with one or more runs, such as lightning_logs")
+    parser.add_argument(
+        "runs", nargs="+", metavar="RUN", help="folder with one or more runs, such as lightning_logs; or a hosted run"
+    )
     parser.add_argument("-o", "--output", default="report.html", help="the page")
     parser.add_argument(
         "--mbit", type=float, default=0.0, help="also estimate the time over links of such a bandwidth, in Mbit/s"

@@ -14,7 +14,8 @@ from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-define
 from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
-from lightning_dopt.cli import experiment, names
+from lightning_dopt.callbacks.run_status import RunStatus
+from lightning_dopt.cli import experiment, names, trackers
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, without_hints
 from lightning_dopt.cli.opening import Opening
@@ -24,6 +25,7 @@ from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.files import FileError
 from lightning_dopt.lightning import (
     PACKAGE,
+    Callback,
     LightningModule,
     MisconfigurationException,
     ProgressBar,
@@ -81,11 +83,18 @@ class DoptCLI(LightningCLI):
         """Whether this is a command of ``dopt``. A user's subclass may have its own options of the same names as ours."""
         return type(self).__module__.startswith("lightning_dopt.cli.")
 
+    @property
+    def _tracker(self) -> str | None:
+        if not self._is_own_command or self.subcommand != "fit":
+            return None
+        return self.config["fit"].get("track")
+
     def add_core_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         """See ``LightningCLI``; also adds the options that only ``dopt`` has."""
         super().add_core_arguments_to_parser(parser)
         if self._is_own_command:
             experiment.add_name(parser)
+            trackers.add_track(parser)
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
         """See ``LightningCLI``; also takes short names, and names of recipes."""
@@ -112,6 +121,7 @@ class DoptCLI(LightningCLI):
             )
         if missing and config.trainer.num_nodes == 1:
             raise missing
+        trackers.require_package(self._tracker)
         _check_strategy(config.trainer.strategy)
         _follow_torchrun(config.trainer)
         try:
@@ -153,13 +163,27 @@ class DoptCLI(LightningCLI):
         command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None
         outcome = Outcome(log, command, kwargs.get("ckpt_path"))
         place = len(trainer.callbacks) - len(trainer.checkpoint_callbacks)  # those stay last
-        trainer.callbacks[place:place] = [Opening(self.config["fit"].trainer.strategy), log, outcome]
+        trainer.callbacks[place:place] = [
+            Opening(self.config["fit"].trainer.strategy),
+            log,
+            *self._reporting(),
+            outcome,
+        ]
         try:
             with advice_as_options(trainer.strategy):
                 trainer.fit(**kwargs)
         except BaseException as error:
             outcome.interrupted(trainer, error)
             raise
+
+    def _reporting(self) -> Iterator[Callback]:
+        """Yield the callbacks for ``dopt watch`` and for the tracker."""
+        status = next((each for each in self._given_callbacks() if isinstance(each, RunStatus)), None)
+        if status is None:
+            status = RunStatus()
+            yield status
+        if self._tracker is not None:
+            yield trackers.Tracking(self._tracker, status)
 
 
 def _check_strategy(strategy: object) -> None:

@@ -152,6 +152,16 @@ def test_devices_and_nodes_follow_torchrun(strategy, given, taken, monkeypatch):
     assert (config.devices, config.num_nodes) == taken
 
 
+@pytest.mark.parametrize(("strategy", "nodes"), [("slow_link", 2), ("lightning_dopt.SiteStrategy", 1)])
+def test_nodes_follow_dopt_slow_also_with_keep_going(strategy, nodes, monkeypatch):
+    monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
+    for name, value in {"GROUP_RANK": "1", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    config = Namespace(strategy=strategy, devices="auto", num_nodes=1)
+    training._follow_torchrun(config)
+    assert config.num_nodes == nodes
+
+
 @pytest.mark.parametrize("chosen", ["", "--trainer.strategy local_sgd"])
 def test_a_first_run_of_a_recipe_on_one_rank_has_no_advice(chosen, monkeypatch):
     pytest.importorskip("sklearn")

@@ -57,6 +57,23 @@ def bars(title: str, unit: str, values: Mapping[int, Mapping[int, float]], palet
     return figure
 
 
+def timeline(title: str, data: Mapping[str, Any], lines: str, dots: str) -> Any:
+    """Curves over minutes, with a numbered mark for each event. The sources keep their names, so that a script can refill them."""
+    from bokeh.models import ColumnDataSource, HoverTool, LabelSet
+
+    sources = {name: ColumnDataSource(data[name], name=name) for name in ("events", lines, dots)}
+    figure = _figure(title, "minutes")
+    figure.y_range.range_padding = 0.45  # room for the numbers
+    figure.vspan(x="x", line_color="color", line_dash="dashed", line_alpha=0.7, source=sources["events"])
+    figure.multi_line("xs", "ys", color="color", line_width=2, source=sources[lines])
+    points = figure.scatter("x", "y", color="color", size=4, source=sources[dots])
+    figure.select_one(HoverTool).renderers = [points]
+    numbers = LabelSet(x="x", y="height", y_units="screen", text="text", text_color="color", source=sources["events"])
+    numbers.update(x_offset=3, text_font_size="12px", text_font_style="bold")
+    figure.add_layout(numbers)
+    return figure
+
+
 def thinned(points: Points) -> Points:
     """At most about :data:`POINTS` of them, with the last."""
     every = -(-len(points) // POINTS)

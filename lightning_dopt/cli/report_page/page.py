@@ -8,18 +8,23 @@ from html import escape
 from typing import Any
 
 from lightning_dopt._utils.units import BYTES, SECONDS, STEPS, Unit, fitting
-from lightning_dopt.cli.report_page import charts, summary
+from lightning_dopt.cli.report_page import charts, machines, summary
 from lightning_dopt.cli.report_page.run import Run, Series
-from lightning_dopt.cli.report_page.style import SCRIPT, STYLE
+from lightning_dopt.cli.report_page.style import LIVE_SCRIPT, SCRIPT, STYLE
 from lightning_dopt.comm import Link
+from lightning_dopt_command import overview
 
 
-def page(runs: Sequence[Run], link: Link | None = None) -> str:
+def page(
+    runs: Sequence[Run], link: Link | None = None, *, glance: overview.Overview | None = None, live: bool = False
+) -> str:
     """Write the page.
 
     Args:
         runs: What to compare.
         link: The link of :attr:`Run.link_seconds`, to be named.
+        glance: The machines of a single run, which come first.
+        live: Whether the page asks its server for news of them.
 
     Raises:
         ImportError: bokeh is not installed.
@@ -39,21 +44,35 @@ def page(runs: Sequence[Run], link: Link | None = None) -> str:
         sections.append(f"<h2>{title}</h2>{f'<p>{note}</p>' if note else ''}<div class=charts>{places}</div>")
         figures += drawn
     items = [json_item(figure, f"figure{k}") for k, figure in enumerate(figures)]
+    if glance is None:
+        name = ", ".join(run.name for run in runs)
+        top = f"<h1>{len(runs)} run{'s' * (len(runs) > 1)}</h1>"
+    else:
+        name, top = glance.name, _glance(glance)
+        items += [json_item(figure, f"timeline{k}") for k, figure in enumerate(machines.figures(glance))]
+    report = []
+    if runs:
+        report += [summary.answers(runs, found), summary.table(runs, found, marks), _legend(runs, marks)]
+        report += [*sections, _traffic(runs, marks), _descriptions(runs, marks)]
+    script = SCRIPT + LIVE_SCRIPT if live else SCRIPT
     data = json.dumps(items).replace("</", "<\\/")
     return f"""<!doctype html>
 <html lang=en><head><meta charset=utf-8><meta name=viewport content="width=device-width, initial-scale=1">
-<title>{escape(", ".join(run.name for run in runs))}</title><style>{STYLE}</style></head><body>
-<h1>{len(runs)} run{"s" * (len(runs) > 1)}</h1>
-{summary.answers(runs, found)}
-{summary.table(runs, found, marks)}
-{_legend(runs, marks)}
-{"".join(sections)}
-{_traffic(runs, marks)}
-{_descriptions(runs, marks)}
+<title>{escape(name)}</title><link rel=icon href="data:,"><style>{STYLE}</style></head><body>
+{top}
+{"".join(report)}
 <script type="application/json" id=figures>{data}</script>
 {Resources("inline", components=["bokeh"]).render_js()}
-<script>{SCRIPT}</script></body></html>
+<script>{script}</script></body></html>
 """
+
+
+def _glance(run: overview.Overview) -> str:
+    parts = machines.parts(run)
+    return f"""<p id=problem role=alert></p>
+<div id=glance data-ended={json.dumps(run.has_ended)}>{parts["glance"]}</div>
+<div class=charts><div id=timeline0></div><div id=timeline1></div></div>
+<ul id=events>{parts["events"]}</ul>"""
 
 
 def _sections(runs: Sequence[Run], palette: Sequence[str], link: Link | None) -> list[tuple[str, str, list[Any]]]:

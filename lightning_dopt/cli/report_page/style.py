@@ -19,6 +19,14 @@ thead th { vertical-align: bottom; font-size: .85rem; }
 #legend { position: sticky; top: 0; z-index: 9; background: Canvas; padding: 8px 0; margin-top: 24px;
   border-bottom: 1px solid var(--line); display: flex; flex-wrap: wrap; gap: 4px 20px; }
 #legend label { cursor: pointer; padding: 4px 0; }
+#problem { position: sticky; top: 0; z-index: 9; max-width: none; padding: 8px 12px; background: #b33; color: white; }
+#problem:empty { display: none; }
+#glance { margin-bottom: 24px; } #glance h1 { font-size: 1.5rem; overflow-wrap: anywhere; }
+#glance progress { width: 100%; height: 20px; accent-color: var(--best); }
+#glance .verdict { font-size: 1.15rem; font-weight: 600; margin: 8px 0; }
+#glance dl { display: flex; flex-wrap: wrap; gap: 8px 40px; }
+#glance dt { font-size: .85rem; color: GrayText; } #glance dd { margin: 0; font-size: 1.25rem; }
+#events { list-style: none; padding: 0; margin-bottom: 32px; columns: 20em; font-size: .9rem; overflow-wrap: anywhere; }
 @media (max-width: 700px) { #legend { flex-wrap: nowrap; overflow-x: auto; white-space: nowrap; } }
 @media (max-width: 1000px) {
   .summary, .summary tbody { display: block; }
@@ -38,4 +46,26 @@ document.addEventListener("change", ({target}) => {
   for (const drawn of Bokeh.documents.flatMap(each => each.roots()).flatMap(figure => figure.renderers))
     if (drawn.tags[0] === Number(target.value)) drawn.visible = target.checked
 })
+"""
+
+LIVE_SCRIPT = """
+async function update() {
+  const state = await (await fetch("state", {signal: AbortSignal.timeout(30000)})).json()
+  // The page of a run that has ended is its whole report.
+  if (String(state.ended) !== document.getElementById("glance").dataset.ended) location.reload()
+  for (const [id, html] of Object.entries(state.parts)) document.getElementById(id).innerHTML = html
+  for (const chart of Bokeh.documents)
+    for (const [name, columns] of Object.entries(state.columns)) {
+      const source = chart.get_model_by_name(name)
+      if (source) source.data = columns
+    }
+  return state.problem
+}
+async function follow() {
+  if (!document.hidden)
+    document.getElementById("problem").textContent =
+      await update().catch(() => "dopt watch does not answer. This is the last known state.")
+  setTimeout(follow, 2000)
+}
+follow()
 """

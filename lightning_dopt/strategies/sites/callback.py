@@ -52,6 +52,17 @@ class RoundsCallback(Callback):
         """Validate the run's model; the strategy restores this site's weights after all callbacks."""
         self.rounds.before_validation()
 
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Let the last reading have the loss of a validation that the module runs by itself after this hook."""
+        before = validation_loss(trainer.callback_metrics)
+
+        def report() -> None:
+            loss = validation_loss(trainer.callback_metrics)
+            if loss != before:
+                self.rounds.add_validation(loss)
+
+        self.rounds.before_last_reading = report
+
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report the loss."""
         if not trainer.sanity_checking:

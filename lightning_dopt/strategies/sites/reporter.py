@@ -95,6 +95,8 @@ class Reporter:
     def validated(self, loss: float, step: int) -> None:
         """Note the loss of a validation."""
         self.counts = replace(self.counts, val_loss=loss, val_step=step)
+        if not step:  # a later one must not replace it before the next reading
+            self._writing.get_loop().call_soon_threadsafe(self._take, readings.TRAINING, self.counts)
 
     # ------------------------------------------------------------------ in the event loop
 
@@ -126,7 +128,7 @@ class Reporter:
         seconds = BUCKET_SECONDS if isinstance(self._store, BucketStore) else readings.EVERY
         return seconds * max(1.0, len(self._site.head.offers) / _FEW_SITES)
 
-    def _take(self, state: str) -> None:
+    def _take(self, state: str, counts: readings.Reading | None = None) -> None:
         site = self._site
         now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
         if site.layout.fitted:
@@ -134,7 +136,9 @@ class Reporter:
         if self._store.served() is None:  # the host reaches its store without a link
             now["mbit"] = site.pace.upload_rate * 8e-6 or None
             now["round_trip"] = min([seconds for seconds, _ in self._pings] or site.pace.requests, default=None)
-        self._kept[next(self._numbers)] = replace(self.counts, time=time.time(), every=self._every, state=state, **now)
+        self._kept[next(self._numbers)] = replace(
+            counts or self.counts, time=time.time(), every=self._every, state=state, **now
+        )
         readings.thin(self._kept)
 
     async def _write(self) -> None:

@@ -89,6 +89,7 @@ class SiteRounds:
         self._store: Store | None = None
         self.active = False
         """Whether the site has joined, and has not finished."""
+        self.before_last_reading: Callable[[], None] = lambda: None
         self._told = False
         self._entered = hosted.started_at()
         self._validated: tuple[str, int] | None = None
@@ -494,6 +495,7 @@ class SiteRounds:
         if active and self.leader.leads:  # after a signal or an error
             self._say_goodbye(self.site.leave())
         if store is not None and self.reporter is not None:
+            self.before_last_reading()
             state = readings.STOPPED if active or self.site.stopped else readings.FINISHED
             self._say_goodbye(self.reporter.end(state), LAST_READING_SECONDS)
         if store is not None:  # a host would wait for this machine

@@ -433,5 +433,5 @@ def test_bad_options_are_refused_in_one_line(options, said):
 def test_commands_say_that_there_is_no_run(command, tmp_path, capsys):
     with pytest.raises(SystemExit):
         main([command, str(tmp_path)])
-    assert capsys.readouterr().err == f"dopt {command}: {tmp_path}: no run of sites is there\n"
+    assert capsys.readouterr().err == f"dopt {command}: {tmp_path}: no run is there\n"
     assert not list(tmp_path.iterdir())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import json
 import math
 import os
@@ -12,13 +10,12 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NoReturn
+from typing import Any
 
 from . import stopping
 from .client import Client, DamagedError, each
-from .credentials import OPTIONS_HELP, parse_options
 from .log import MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
-from .places import locate, own_copy
+from .places import locate
 
 TIMEOUT = 20.0
 """Seconds for which a command repeats a failing request."""
@@ -83,7 +80,7 @@ async def connect(url: str, options: Mapping[str, Any] | None = None) -> tuple[C
     try:
         run = await open_run(client, os.environ.get(SECRET) or None)
         if run is None:
-            raise NoRunError(f"{client.store.url}: no run of sites is there")
+            raise NoRunError(f"{client.store.url}: no run is there")
     except BaseException:
         await client.store.close()
         raise
@@ -242,47 +239,3 @@ def _ago(then: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s ago"
     return f"{seconds / 60:.0f} min ago" if seconds < 7200 else f"{seconds / 3600:.0f} h ago"
-
-
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise ValueError(message)
-
-
-def command(name: str, words: Sequence[str]) -> str:
-    """Run ``dopt status`` or ``dopt stop``.
-
-    Raises:
-        ValueError: bad input.
-        OSError: the store cannot be reached.
-    """
-    about = "Show a run and its machines." if name == "status" else "End a run after its next round."
-    parser = _Parser(prog=f"dopt {name}", description=f"{about} A sealed run needs {SECRET}.")
-    parser.add_argument("url", metavar="RUN", help=RUN_HELP)
-    if name == "status":
-        parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
-        parser.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
-    else:
-        parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its sites start")
-    parser.add_argument("--store_options", help=OPTIONS_HELP)
-    given = parser.parse_args(words)
-    if name == "status" and given.rounds < 1:
-        raise ValueError(f"--rounds={given.rounds}: must be at least 1")
-
-    async def answer() -> str:
-        client, run = await connect(given.url, parse_options(given.store_options))
-        try:
-            if name == "stop":
-                return await (stopping.undo(client) if given.undo else stop(client))
-            if given.plan:
-                return str(run["plan_text"])
-            return await status(client, run, given.rounds)
-        finally:
-            await client.store.close()
-
-    try:
-        return asyncio.run(answer())
-    except OSError as error:
-        if own_copy(given.url) is None:
-            raise
-        raise OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy") from error

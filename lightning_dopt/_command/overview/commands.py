@@ -1,0 +1,92 @@
+"""``dopt status`` and ``dopt stop``."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, NoReturn
+
+from .. import sites
+from . import sources
+from .wording import as_text
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.sites.runtime import credentials, log, places, status, stopping
+else:
+    credentials, log, places = map(sites.runtime, ("credentials", "log", "places"))
+    status, stopping = map(sites.runtime, ("status", "stopping"))
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise ValueError(message)
+
+
+def command(name: str, words: Sequence[str]) -> str:
+    """Run ``dopt status`` or ``dopt stop``.
+
+    Raises:
+        ValueError: bad input.
+        OSError: the store cannot be reached.
+    """
+    given = _parser(name).parse_args(words)
+    answer = _status if name == "status" else _stop
+    try:
+        return asyncio.run(answer(given))
+    except OSError as error:
+        if places.own_copy(given.url) is None:
+            raise
+        raise OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy") from error
+
+
+def _parser(name: str) -> _Parser:
+    about = "Show a run and its machines." if name == "status" else "End a run after its next round."
+    parser = _Parser(prog=f"dopt {name}", description=f"{about} A sealed run needs {log.SECRET}.")
+    if name == "status":
+        parser.add_argument("url", metavar="RUN", help=sources.RUN_HELP)
+        parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
+        instead = parser.add_mutually_exclusive_group()
+        instead.add_argument("--json", action="store_true", help="print the facts of `dopt watch` as JSON")
+        instead.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
+    else:
+        parser.add_argument("url", metavar="RUN", help=status.RUN_HELP)
+        parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its sites start")
+    parser.add_argument("--store_options", help=credentials.OPTIONS_HELP)
+    return parser
+
+
+async def _status(given: argparse.Namespace) -> str:
+    if given.rounds < 1:
+        raise ValueError(f"--rounds={given.rounds}: must be at least 1")
+    source = sources.source_of(given.url, credentials.parse_options(given.store_options))
+    try:
+        if given.json:
+            return json.dumps(asdict(await source.read()))
+        if isinstance(source, sources.Logs):
+            if given.plan:
+                raise ValueError("--plan: is for hosted runs and buckets; with fixed ranks, read config.yaml")
+            overview = await source.read()
+            return f"{overview.name}\n{as_text(overview)}"
+        client, run = await source.connect()
+        if given.plan:
+            return str(run["plan_text"])
+        rounds = await status.status(client, run, given.rounds)
+        overview = await source.read()
+        if not overview.machines:
+            return rounds
+        return f"{rounds}\n\n{as_text(overview)}"
+    finally:
+        await source.close()
+
+
+async def _stop(given: argparse.Namespace) -> str:
+    client, _ = await status.connect(given.url, credentials.parse_options(given.store_options))
+    try:
+        if given.undo:
+            return await stopping.undo(client)
+        return await status.stop(client)
+    finally:
+        await client.store.close()
