@@ -16,6 +16,7 @@ from lightning.pytorch import Trainer
 
 from lightning_dopt.comm import plain
 from lightning_dopt.data import PartitionSampler, replica_of
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.strategies import ShardedSiteStrategy, SiteStrategy
 from lightning_dopt_command import BadInputError
 
@@ -32,6 +33,9 @@ PAD = -1
 
 class InputError(BadInputError, ValueError):
     """Data or options that a recipe cannot use. ``dopt`` prints the message without a traceback."""
+
+    def __str__(self) -> str:
+        return printable(super().__str__())  # it may quote a file
 
 
 def gather(trainer: Trainer | None, value: T) -> list[T]:

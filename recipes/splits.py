@@ -21,15 +21,37 @@ def split_of(name: str, *, alone: bool = False) -> str | None:
         name: Name of a file without its extension, or of a folder.
         alone: Recognize no name with another word, such as ``freight train``.
     """
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
-    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=h[eo]ld)[-_ ](?=out)", "", spaced))
-    words = [word for word in words if not re.fullmatch(_AROUND, word)]
+    words = _words(name)
     if alone and len(words) != 1:
         return None
     for split, names in _NAMES.items():
         if any(re.fullmatch(f"({names})({_AROUND})?", word) for word in words):
             return split
     return None
+
+
+def _words(name: str) -> list[str]:
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=h[eo]ld)[-_ ](?=out)", "", spaced))
+    return [word for word in words if not re.fullmatch(_AROUND, word)]
+
+
+def names_of_splits(names: Iterable[str]) -> dict[str, str]:
+    """Return the split of each name that cannot be a title.
+
+    Such a name has no other word, or it has the same other words as a name of another split: ``wiki.train``, ``wiki.valid``.
+    """
+    groups: dict[tuple[str, ...], dict[str, str]] = {}
+    for name in names:
+        if split := split_of(name):
+            others = tuple(word for word in _words(name) if not split_of(word))
+            groups.setdefault(others, {})[name] = split
+    found: dict[str, str] = {}
+    for others, group in groups.items():
+        splits = set(group.values())
+        if not others or ("train" in splits and len(splits) > 1):
+            found |= group
+    return found
 
 
 def split_of_path(names: Iterable[str], *, alone: bool = False) -> str | None:

@@ -12,6 +12,7 @@ from jsonargparse.typing import PositiveInt
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.cli.training import DoptCLI
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 from lightning_dopt_command import BadInputError, recipes
 
@@ -33,8 +34,8 @@ def data(words: Sequence[str]) -> str:
         raise
     for message in dict.fromkeys(str(warning.message) for warning in caught):
         if message not in report:
-            print(f"warning: {message}", file=sys.stderr)
-    return report
+            print(f"warning: {printable(message)}", file=sys.stderr)
+    return printable(report)
 
 
 def _help() -> OneLine:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import csv
+import os
+import warnings
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 
 from lightning_dopt.files.text import CutOffError, File, FileError, lines
 
 _DELIMITERS = ",;\t|"
+_OFTEN_UNQUOTED = "\t|"
+"""Many programs write these delimiters without any quoting, as for the data sets of GLUE."""
 _TITLE_LINES = 20
 """Lines with content among which the header must be."""
 
@@ -62,10 +67,87 @@ def read_table(
     number, delimiter, header = tried[0] if tried else (len(head), ",", [])
     table = Table(header, number, delimiter, iter(()))
     padded = bool(header) and any(pad in head[number - 1] for pad in (f" {delimiter}", f"{delimiter} "))
-    table.rows = _rows(file, table, chain(head[number:], rest), keep_spaces and not padded)
+    table.rows = _rows(
+        file, table, _quoted(file, encoding, table, chain(head[number:], rest)), keep_spaces and not padded
+    )
     if keep_spaces and padded:
         table.rows = ((line, [cell.strip(" ") for cell in cells]) for line, cells in table.rows)
     return table
+
+
+def read_without_header(file: File, encoding: str | None = None) -> Table:
+    """Open a table that begins with a row. Its columns are named by their positions, from ``"0"``.
+
+    Raises:
+        FileError: as :func:`read_table`.
+    """
+    csv.field_size_limit(2**31 - 1)
+    rest = lines(file, encoding)
+    head = list(islice(rest, 5 * _TITLE_LINES))
+    filled = [line for line in head if line.strip()]
+    if not filled:
+        return Table([], 0, ",", iter(()))
+
+    def regularity(delimiter: str) -> tuple[float, int]:
+        """Return the share of rows that are as wide as the first, and that width."""
+        readings = [[len(cells) for cells in csv.reader(filled, delimiter=delimiter, skipinitialspace=True)]]
+        if delimiter in _OFTEN_UNQUOTED:
+            readings.append([line.count(delimiter) + 1 for line in filled])
+        shares = [(widths.count(widths[0]) / len(widths), widths[0]) for widths in readings if widths[0] > 1]
+        return max(shares, key=lambda share: share[0], default=(0.0, 1))
+
+    delimiter = max("\t|;,", key=lambda each: regularity(each)[0])  # of equals, the one that is rarest in prose
+    table = Table([str(k) for k in range(regularity(delimiter)[1])], 0, delimiter, iter(()))
+    table.rows = _rows(file, table, _quoted(file, encoding, table, chain(head, rest)), keep_spaces=True)
+    return table
+
+
+def _quoted(file: File, encoding: str | None, table: Table, rest: Iterable[str]) -> Iterator[str]:
+    """Yield the lines of a table with the quoting of CSV, also if the file has none."""
+    delimiter = table.delimiter
+    if delimiter not in _OFTEN_UNQUOTED or not os.path.isfile(os.path.expanduser(file)):  # a pipe is read only once
+        yield from rest
+        return
+    is_unquoted = None
+    for line in rest:
+        if is_unquoted is None and '"' in line:
+            is_unquoted = _is_unquoted(file, encoding, table)
+        if is_unquoted and '"' in line:
+            content, end, _ = line.replace('"', '""').partition("\n")
+            yield delimiter.join(f'"{cell}"' for cell in content.split(delimiter)) + end
+        else:
+            yield line
+
+
+def _is_unquoted(file: File, encoding: str | None, table: Table) -> bool:
+    """Check that each line is a whole row, and that the quotes of some cell are not those of CSV."""
+    opened = None
+    is_certain = False
+    with suppress(FileError):  # it is raised when the rows before it have been read
+        for number, line in islice(enumerate(lines(file, encoding), 1), table.line, None):
+            if not line.strip():
+                continue
+            cells = [cell.strip() for cell in line.split(table.delimiter)]
+            is_indented = opened == number - 1 and not cells[0]  # code within quotes
+            if len(cells) != len(table.header) or (is_indented and not is_certain):
+                return False
+            for cell in (cell for cell in cells if cell.startswith('"')):
+                inner = cell[1:].replace('""', "")
+                if '"' not in inner:
+                    opened = opened or number
+                is_certain |= '"' in inner[:-1]
+    if opened and not is_certain:
+        message = f"{file}, line {opened}: a quote is not closed; each line is read as a row, with quotes as text"
+        warnings.warn(message, stacklevel=1)
+    return is_certain or opened is not None
+
+
+def _look_like_rows(joined: list[str], table: Table) -> bool:
+    """Check that each of the lines within quotes could be a row. A few lines of prose may have equally many commas."""
+    fewest = 2 if table.delimiter in _OFTEN_UNQUOTED else 4
+    if len(joined) < fewest or len(table.header) < 2:
+        return False
+    return all(line.lstrip().count(table.delimiter) == len(table.header) - 1 for line in joined)
 
 
 def split(line: str, delimiter: str) -> list[str]:
@@ -83,9 +165,19 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
 
     reader = csv.reader(map(noted, rest), delimiter=table.delimiter, strict=True, skipinitialspace=True)
     number = table.line + 1
+    warned = False
     try:
         for cells in reader:
-            repeats = cells and cells[0].strip() == table.header[0] and [c.strip() for c in cells] == table.header
+            if not warned and _look_like_rows(row, table):
+                message = f"{file}, line {number}: quotes join {len(row)} lines that look like rows into one"
+                warnings.warn(f"{message}; if they are rows, put that text in quotes and double its own", stacklevel=1)
+                warned = True
+            repeats = (
+                table.line
+                and cells
+                and cells[0].strip() == table.header[0]
+                and [c.strip() for c in cells] == table.header
+            )
             if "".join(cells).strip() and not repeats:
                 yield number, _with_spaces(cells, row, table.delimiter) if keep_spaces else cells
             row.clear()

@@ -15,15 +15,27 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
+from lightning_dopt.files.terminal import printable
+
 File = str | os.PathLike[str]
 
-COMPRESSED = (".gz", ".bz2", ".xz")
+COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 """Extensions of compressed files. Readers recognize compression by the content."""
+
+
+def _open_zstandard(stream: io.BufferedReader) -> io.BufferedReader:
+    try:
+        import pyarrow
+    except ImportError as error:
+        raise OSError("Zstandard needs pyarrow: pip install pyarrow") from error
+    return io.BufferedReader(pyarrow.CompressedInputStream(stream, "zstd"))
+
 
 _OPENERS: dict[bytes, Callable[..., Any]] = {
     rb"\x1f\x8b\x08": gzip.open,
     rb"BZh\d1AY": bz2.open,
     rb"\xfd7zXZ": lzma.open,
+    rb"\x28\xb5\x2f\xfd|[P-_]\*M\x18": _open_zstandard,  # pzstd begins with a frame to skip
 }
 _MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, which begins with the same bytes
@@ -46,6 +58,9 @@ _UNDECODED = re.compile("[\udc80-\udcff]")
 
 class FileError(ValueError):
     """A file that cannot be used. The message is one line that begins with the file."""
+
+    def __str__(self) -> str:
+        return printable(super().__str__())  # it may quote a file
 
 
 class EncodingError(FileError):

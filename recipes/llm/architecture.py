@@ -10,6 +10,7 @@ import torch
 from lightning_dopt.files import first_line
 
 from ..sites import InputError
+from .finetune.pretrained import special_ids
 
 _INNER = ("intermediate_size", "n_inner", "ffn_dim", "ffn_hidden_size", "d_ff", "dff", "word_embed_proj_dim")
 """Sizes that grow with the width; the first also as the end of a name."""
@@ -59,6 +60,29 @@ def create(name: str, layers: int | None, width: int | None, changes: Mapping[st
             "entries of its configuration"
         ) from error
     return model
+
+
+def entries_for(name: str, tokenizer: Any) -> dict[str, Any]:
+    """Return new values for the entries of a model's configuration that contradict a tokenizer."""
+    import transformers
+
+    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False).get_text_config()
+    entries = {}
+    for key in ("bos_token_id", "eos_token_id", "pad_token_id"):
+        stated, actual = getattr(config, key, None), getattr(tokenizer, key)
+        ids = set(stated) if isinstance(stated, list) else {stated}
+        agrees = ids <= special_ids(tokenizer) and (actual is None or actual in ids)
+        if stated is not None and not agrees:
+            entries[key] = actual
+    if entries.get("pad_token_id") == tokenizer.eos_token_id:
+        entries["pad_token_id"] = None  # the embedding of this token is never trained
+    vocabulary = set(tokenizer.get_vocab().values())
+    # Some published tokenizers have a special token without an embedding, which no text gives.
+    needed = vocabulary.difference(tokenizer.all_special_ids)
+    needed.update(filter(None, (tokenizer.bos_token_id, tokenizer.eos_token_id, entries.get("pad_token_id"))))
+    if max(needed) >= config.vocab_size:
+        entries["vocab_size"] = max(vocabulary) + 1
+    return entries
 
 
 def _set_depth(config: Any, layers: int) -> None:

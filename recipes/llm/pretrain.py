@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
+import os
 import zlib
 from argparse import ArgumentTypeError
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,6 +24,7 @@ from lightning_dopt.tools import check_float, check_int
 from ..sites import InputError
 from . import architecture
 from .finetune import CausalLM, runs
+from .finetune.pretrained import Tokenization, is_quantized, max_context
 
 _TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation: Hoffmann et al., arXiv 2203.15556."""
@@ -35,13 +39,14 @@ class Pretraining(CausalLM):
     run that is extended before then equals one that was longer from the start. A mixture of experts also gets its router's loss.
 
     Args:
-        name: A model on the hub, or a folder; only its configuration and its tokenizer are read.
+        name: A model on the hub, or a folder; without ``pretrained``, only its configuration and its tokenizer are read.
         layers: The number of blocks; ``None`` keeps the model's.
         width: The hidden size; the number of heads and the inner sizes follow. ``None`` keeps the model's.
         config: Further entries of its configuration, such as ``{num_attention_heads: 4}``.
         tokens: The length of the run, over all ranks, such as ``2B``. ``None`` means the Trainer's length, or else 20 for each
             parameter.
         lr: The highest learning rate of AdamW; ``None`` means 0.6 divided by the width, and at most 3e-3.
+            With ``pretrained`` it means a tenth of that.
         warmup_steps: The steps in which it rises.
         decay: The share of the steps in which it falls.
         weight_decay: Weight decay of matrices.
@@ -51,6 +56,8 @@ class Pretraining(CausalLM):
         samples: The number of samples that are generated after training.
         sample_tokens: The largest number of tokens in each.
         attention: The ``attn_implementation`` of ``transformers``, such as ``sdpa`` or ``eager``; ``None`` lets it choose.
+        pretrained: ``True`` continues from the weights of ``name``. ``False`` starts from random ones; so does ``None``,
+            with a warning if the folder has weights.
 
     Raises:
         ValueError: an option out of range, or sizes that the architecture cannot have.
@@ -76,11 +83,17 @@ class Pretraining(CausalLM):
         samples: int = 3,
         sample_tokens: int = 48,
         attention: str | None = None,
+        pretrained: bool | None = None,
     ) -> None:
         owner = type(self).__name__
         self.layers = None if layers is None else check_int(owner, "layers", layers, 1)
         self.width = None if width is None else check_int(owner, "width", width, 2)
         self.changes = dict(config or {})
+        self.pretrained = pretrained
+        if pretrained and (layers or width or config):
+            raise InputError(
+                "--model.pretrained=true: keeps the model's sizes; leave out --model.layers, --model.width and --model.config"
+            )
         self.warmup_steps = check_int(owner, "warmup_steps", warmup_steps, 0)
         self.decay = check_float(owner, "decay", decay, 0.0, 1.0)
         self.seed = check_int(owner, "seed", seed, 0)
@@ -103,22 +116,64 @@ class Pretraining(CausalLM):
         self._dense_size = sum(p.numel() for p in self.parameters())
         self._epoch: int | None = None
 
-    def _load(self, attention: str | None, ignored: Any) -> Any:
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(self.seed)
-            model = architecture.create(self.name, self.layers, self.width, self.changes, attention)
-        text, tokenization = model.config.get_text_config(), self.tokenization
-        tokenization.max_context = getattr(text, "max_position_embeddings", None)
-        tokenization.vocab_size = text.vocab_size
+    @classmethod
+    def without_weights(cls, name: str, *, chat_template: str | None = None, **options: Any) -> Tokenization:
+        """See :class:`CausalLM`. A model from random weights follows its tokenizer and ``config``."""
+        model = super().without_weights(name, chat_template=chat_template)
+        if options.get("pretrained"):
+            return model
+        entries = architecture.entries_for(model.name, model.tokenizer) | dict(options.get("config") or {})
+        model.vocab_size = entries.get("vocab_size", model.vocab_size)
+        model.max_context = entries.get("max_position_embeddings", entries.get("n_positions", model.max_context))
+        if "eos_token_id" in entries:
+            stops = entries["eos_token_id"]
+            model.stops = [stops] if isinstance(stops, int) else list(stops or ())
         return model
 
+    def _tokenization(self, chat_template: str | None) -> Tokenization:
+        return self.without_weights(
+            self.name, chat_template=chat_template, config=self.changes, pretrained=self.pretrained
+        )
+
+    def _load(self, attention: str | None, ignored: Any) -> Any:
+        if self.pretrained:
+            if is_quantized(self.name):
+                raise InputError(
+                    f"--model.name={self.name}: is saved quantized; take -c llm/finetune with --model.lora 8"
+                )
+            return super()._load(attention, ignored)
+        entries = architecture.entries_for(self.name, self.tokenizer)
+        if followed := [f"{key} {value}" for key, value in entries.items() if key not in self.changes]:
+            rank_zero_info(f"the configuration follows the tokenizer: {', '.join(followed)}")
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(self.seed)
+            model = architecture.create(self.name, self.layers, self.width, entries | self.changes, attention)
+        self.tokenization.max_context = max_context(model.config)
+        return model
+
+    def on_train_start(self) -> None:
+        """Say that the weights of ``name`` are not used, unless the user has chosen that."""
+        super().on_train_start()
+        if self.pretrained is not None or self.trainer.global_step:
+            return
+        line = f"starting from random weights; --model.pretrained true continues from those of {self.name}"
+        if not os.path.isdir(self.name):
+            rank_zero_info(line)
+        elif any(file.suffix in (".safetensors", ".bin") for file in Path(self.name).iterdir()):
+            rank_zero_warn(line)
+
     def _checksum(self) -> int:
-        """Return a checksum of the shapes only: equal seeds give slightly different weights on different processors."""
+        """Of random weights, count the shapes only: equal seeds give slightly different weights on different processors."""
+        if self.pretrained:
+            return super()._checksum()
         return zlib.crc32(str([(name, tuple(p.shape)) for name, p in self.model.named_parameters()]).encode())
 
-    def pretrained_weights(self) -> dict[str, Tensor]:
-        """Tell sites that no weight comes from the files of ``name``."""
-        return {}
+    @property
+    def pretrained_weights(self) -> Callable[[], dict[str, Tensor]]:
+        """Tell sites that no weight comes from the files of ``name``. A module without this attribute has them looked up."""
+        if self.pretrained:
+            raise AttributeError("pretrained_weights")
+        return dict
 
     def setup(self, stage: str) -> None:
         """Turn the length in tokens into steps. Collective."""
@@ -155,7 +210,10 @@ class Pretraining(CausalLM):
 
     def configure_optimizers(self) -> Any:
         """AdamW with a short memory of squares, and a rate that rises, stays and falls."""
-        lr = self.lr or min(3e-3, 0.6 / self.model.config.get_text_config().hidden_size)
+        usual = min(3e-3, 0.6 / self.model.config.get_text_config().hidden_size)
+        if self.pretrained:
+            usual /= 10
+        lr = self.lr or usual
         optimizer = torch.optim.AdamW(runs.parameter_groups(self, self.weight_decay), lr, betas=(0.9, 0.95))
         steps = self.trainer.estimated_stepping_batches
 
@@ -167,7 +225,13 @@ class Pretraining(CausalLM):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     def _options(self) -> dict[str, Any]:
-        sizes = {"layers": self.layers, "width": self.width, "config": self.changes, "seed": self.seed}
+        sizes = {
+            "layers": self.layers,
+            "width": self.width,
+            "config": self.changes,
+            "seed": self.seed,
+            "pretrained": self.pretrained or None,
+        }
         return sizes | {"lr": self.lr, "warmup_steps": self.warmup_steps, "weight_decay": self.weight_decay}
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -178,8 +242,9 @@ class Pretraining(CausalLM):
         """Tell ``dopt export`` of low-rank layers, and that no file has the weights that the run began with."""
         super().on_save_checkpoint(checkpoint)
         about = checkpoint[export.KEY]
-        del about["start"]
-        about["card"]["options"]["--model.name"] = about["card"].pop("base")  # it has given the architecture only
+        if not self.pretrained:
+            del about["start"]
+            about["card"]["options"]["--model.name"] = about["card"].pop("base")  # it has given the architecture only
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LowRank):
                 about["low_rank"] = callback.state_dict()["options"]

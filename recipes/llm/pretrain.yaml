@@ -26,7 +26,8 @@ trainer:
 model:
   class_path: lightning_dopt.recipes.llm.pretrain.Pretraining
   init_args:
-    name: HuggingFaceTB/SmolLM2-135M-Instruct  # only its configuration and its tokenizer are read
+    name: HuggingFaceTB/SmolLM2-135M-Instruct  # gives the configuration and the tokenizer
+    pretrained: null  # true continues from its weights
     layers: null
     width: null
     tokens: null  # of all ranks together, such as 2B; null means 20 for each parameter

@@ -24,6 +24,7 @@ from lightning_dopt.tools import check_choice, check_float, check_int
 from ..length import WholeRun
 from ..rates import planned_factor, rate_factor
 from ..sites import InputError, on_every_rank
+from ..wording import listed
 from .pictures import IGNORED, PictureFolder
 from .reading import FULL_BITS
 
@@ -149,6 +150,11 @@ class Finetune(WholeRun):
                 )
                 if pretrained and model.pretrained_cfg.get("label_names") != classes:
                     _reset_head(model)  # timm keeps it if it has as many classes
+                    if known := model.pretrained_cfg.get("label_names"):
+                        rank_zero_warn(
+                            f"--model.name {self.name}: its trained head is replaced by a random one, since it has the classes "
+                            f"{listed(known)}; it stays if --data.classes lists these in that order"
+                        )
             return model
 
         try:

@@ -6,6 +6,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from lightning_dopt.files.terminal import printable
 from lightning_dopt.tools import check_float, check_int
 
 from ..continuing import continuing, loader_class
+from ..given_classes import spelled
 from ..sites import PAD, InputError, Shares, can_compare, gather, has_unseen_sites, leave_process_group, on_every_rank
 from ..splits import split_of
 from ..wording import listed
@@ -67,7 +69,7 @@ class PictureFolder(LightningDataModule):
         *,
         batch_size: int = 32,
         val_fraction: float = 0.1,
-        classes: list[str] | None = None,
+        classes: list[str | int | float | bool] | None = None,
         min_crop: float = 0.6,
         flip: bool = True,
         check: bool = True,
@@ -95,7 +97,9 @@ class PictureFolder(LightningDataModule):
         if channels not in (None, 1, 3):
             raise ValueError(f"--data.channels={channels}: must be 1 or 3")
         self.labels, self.columns = labels, columns
-        self._given, self._given_bits = classes, bits
+        self._typed_classes = classes
+        self._given = None if classes is None else spelled(classes, ())
+        self._given_bits = bits
         self._given_channels = channels
         self.classes: list[str] = []
         """The classes of all sites, after ``setup``."""
@@ -128,6 +132,9 @@ class PictureFolder(LightningDataModule):
         self._shares = {
             split: Shares(self.trainer, fingerprints[split], len(self.splits[split])) for split in self.splits
         }
+        if self._typed_classes is not None:
+            labels = sorted({picture.label for pictures in self.splits.values() for picture in pictures})
+            self._given = spelled(self._typed_classes, chain.from_iterable(gather(self.trainer, labels)))
         own = Site.of(self.splits, self._given, by_folders=not folder.tables)
         options = self._given_channels, self._given_bits
         counts = dict(Counter(picture.label for picture in self.splits["train"]))

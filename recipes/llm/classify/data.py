@@ -6,6 +6,7 @@ import hashlib
 import warnings
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,17 +14,20 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_dopt.data import PartitionSampler
+from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
+from ...given_classes import spelled
 from ...sites import PAD, InputError, can_compare, gather
 from ...wording import listed
-from ..finetune import preview
+from ..finetune import files, preview, rows
 from ..finetune.data import Split, TextData
 from ..finetune.examples import Maker
 from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED, Example, Examples
-from .classes import agree
-from .records import Labeled, LabeledColumns
+from .classes import EMPTY, agree, doubts
+from .folders import by_folders
+from .records import LABELS, Labeled, LabeledColumns, label_name
 
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""
@@ -33,17 +37,22 @@ class LabeledTexts(TextData):
     """Reads and tokenizes files for a :class:`TextClassifier`. Ranks share examples as with ``TextData``.
 
     Args:
-        path: A file (JSONL, JSON, CSV, TSV, parquet or Arrow) or a folder of them.
-        val_path: The same for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
+        path: A file (JSONL, JSON, CSV, TSV, parquet or Arrow), a folder, a pattern, a list of these, or a data set of the
+            Hugging Face hub. Or a folder with a subfolder of text files for each class.
+        val_path: Files for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
         val_fraction: The share of the examples that is held out; 0 trains without validation.
         max_val: The largest number of examples that is held out.
         columns: The text, a second one if there are pairs, and the label; ``None`` recognizes the usual names.
+            For a table without a header, their positions from 0.
         classes: All classes, in the order of their logits; ``None`` takes the sorted labels of all ranks.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
         encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
         seed: Seed of the order of the examples.
         cache: The folder that keeps tokenized files, as with ``TextData``.
+        config: The configuration of a data set of the hub.
+        split: Its split for training, such as ``train[:1000]``. For files, ``all`` trains on each, whatever its name is.
+        val_split: Its split for validation; ``None`` takes one that is named so.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -54,19 +63,24 @@ class LabeledTexts(TextData):
 
     def __init__(
         self,
-        path: str,
+        path: str | list[str],
         *,
-        val_path: str | None = None,
+        val_path: str | list[str] | None = None,
         val_fraction: float = 0.1,
         max_val: int = 2000,
-        columns: list[str] | None = None,
-        classes: list[int | str] | None = None,
+        columns: list[str | int] | None = None,
+        classes: list[str | int | float | bool] | None = None,
         context: int | None = None,
         batch_size: int = 16,
         encoding: str | None = None,
         seed: int = 0,
         cache: str | None = None,
+        config: str | None = None,
+        split: str | None = None,
+        val_split: str | None = None,
     ) -> None:
+        self._documents: dict[Path, str] = {}
+        """The class of each file that is one example."""
         super().__init__(
             path,
             val_path=val_path,
@@ -78,12 +92,68 @@ class LabeledTexts(TextData):
             encoding=encoding,
             seed=seed,
             cache=cache,
+            config=config,
+            split=split,
+            val_split=val_split,
         )
-        self._given = None if classes is None else [str(name) for name in classes]
+        self._given = None
+        if classes is not None:
+            self._given = [label_name(name) if isinstance(name, str) else name for name in classes]
         if self._given is not None and not 2 <= len(set(self._given)) == len(self._given):
             raise InputError(f"--data.classes={classes}: must name at least two classes, each once")
         self.classes: list[str] = []
         """The classes of all ranks, after ``setup``."""
+
+    def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
+        """Also recognize a folder for each class, and leave out a list of classes that comes with the tables."""
+        documents = {}
+        if self.columns.names is None:
+            documents = by_folders(files.root_of(path), files.visible(path, option), self.encoding)
+        if not documents:
+            splits = super()._find(path, option, whole)
+            tables = [file for file in splits["train"] if not self._is_list_of_classes(file)]
+            return splits | {"train": tables or splits["train"]}
+        whole = whole or all(split != "train" for split, _ in documents.values())
+        splits = {}
+        for file, (split, label) in documents.items():
+            self._documents[file] = label
+            splits.setdefault("train" if whole else split, []).append(file)
+        return splits
+
+    def _is_list_of_classes(self, file: Path) -> bool:
+        if file.stem.lower() not in ("classes", "categories", "labels"):
+            return False
+        try:
+            next(self._records(file), None)
+        except InputError:
+            warnings.warn(f"{listed([file])} has no texts with labels, and is left out", stacklevel=1)
+            return True
+        return False
+
+    def _records(self, file: Path) -> Iterator[tuple[str, Any]]:
+        if file not in self._documents:
+            yield from super()._records(file)
+            return
+        with rows.advising_encoding():
+            text = read_text(file, self.encoding)
+        yield str(file), Labeled((text.strip(),), self._documents[file])
+
+    def _reading(self, chosen: list[Path]) -> list[Any]:
+        return [*super()._reading(chosen), self._no_labels(), [self._documents.get(file) for file in chosen]]
+
+    def _no_labels(self) -> list[str]:
+        """Return the labels that stand for an empty cell."""
+        return [label for label in EMPTY if label not in (self._given or ())]
+
+    def _read(self, model: Tokenization) -> tuple[Split, Split]:
+        splits = super()._read(model)
+        used = [name for name in LABELS if name in self.columns.used]
+        if shared := [name for name in used if name in self.columns.unused]:
+            raise InputError(
+                f"{self.path}: some rows have their label in {used[0]!r}, and others only in {shared[0]!r}; choose one, as "
+                f"with --data.columns '[TEXT,{shared[0]}]'"
+            )
+        return splits
 
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on the classes and on who reads what. Collective."""
@@ -102,7 +172,13 @@ class LabeledTexts(TextData):
         if any(rank[2] != self._given for rank in ranks):
             raise InputError("--data.classes differs between the ranks")
         trained, validated = ({label for rank in ranks for label in rank[k]} for k in range(2))
-        self.classes = agree(trained if trains else trained | validated, validated, self._given)
+        given = None if self._given is None else spelled(self._given, trained | validated)
+        self.classes = agree(trained if trains else trained | validated, validated, given)
+        if given is None:
+            for doubt in doubts(self.classes):
+                warnings.warn(
+                    f"{self.path}: {doubt}; if that is meant, list the classes in --data.classes", stacklevel=1
+                )
         if len(own := _counts(self.train)) > max(20, len(self.train) / 2):
             message = f"{self.path}: {len(own):,} classes in {len(self.train):,} examples; is --data.columns right?"
             warnings.warn(message, stacklevel=1)
@@ -120,7 +196,7 @@ class LabeledTexts(TextData):
 
     def _maker(self, model: Tokenization) -> Maker:
         self._tokenizer = model.tokenizer
-        return _LabeledMaker(model, self._context)
+        return _LabeledMaker(model, self._context, self._no_labels())
 
     def _split(self, examples: Examples, indices: Tensor) -> Split:
         return _LabeledSplit(examples, indices)
@@ -138,7 +214,7 @@ class LabeledTexts(TextData):
         """Read the files, and return the report of ``dopt data``."""
         self.train, self.val = train, val = self._read(model)
         self._agree(trains=True)
-        lines = [self._file_names(20), self._column_names(), self._counts()]
+        lines = [*self._sources(20), self._counts()]
         lines += [f"tokens in an example: {preview.spread(train.examples.lengths[train.indices])}", *self._notes(), ""]
         width, counts = max(map(len, ["class", *self.classes])), (_counts(train), _counts(val))
         lines.append(f"{'class':<{width}}{'train':>9}{'val':>9}")
@@ -159,11 +235,15 @@ class LabeledTexts(TextData):
 class _LabeledMaker(Maker):
     """Makes an example of each record. Its digest is that of its texts, so that copies are not held out from each other."""
 
-    def __init__(self, model: Tokenization, context: int) -> None:
+    def __init__(self, model: Tokenization, context: int, no_labels: list[str]) -> None:
         super().__init__(model, context)
+        self._no_labels = no_labels
         self._labels: dict[str, int] = {}
 
     def _tokenized(self, record: Labeled, place: str) -> Any:
+        if record.label in self._no_labels:
+            self._note(f"with the label {record.label} are left out, unless --data.classes lists it", place, "row")
+            return None
         if not (record.label and all(record.texts)):
             self._note(f"without {'a text' if record.label else 'a label'} are left out", place, "row")
             return None
@@ -178,7 +258,7 @@ class _LabeledMaker(Maker):
         ids = self._embedded(list(encoded["input_ids"]), place)
         return ids, bytes(encoded.get("token_type_ids") or len(ids)), record.label
 
-    def _examples(self, made: Iterator[Any]) -> Iterator[Example]:
+    def _examples(self, made: Iterator[Any], folder: Path) -> Iterator[Example]:
         for ids, segments, label in filter(None, made):
             number = self._labels.setdefault(label, len(self._labels))
             yield Example(ids, segments, number, hashlib.sha256(ids.tobytes()).digest()[:8])

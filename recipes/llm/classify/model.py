@@ -25,6 +25,7 @@ from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED
 from . import network
 from .data import LabeledTexts
+from .records import label_name
 
 Batch = tuple[dict[str, Tensor], Tensor]
 _RUN = "lightning_dopt.llm_classify"
@@ -187,9 +188,9 @@ class TextClassifier(WholeRun):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take the classes of the checkpoint; refuse to resume a run of another model, other options or other classes."""
         trainer, saved = self._trainer, checkpoint.get(_RUN)
-        if saved is not None and saved["classes"] != self.label_names:
+        if saved is not None and list(map(label_name, saved["classes"])) != self.label_names:
             if trainer is not None and (trainer.state.fn == "fit" or trainer.strategy.restore_checkpoint_after_setup):
                 raise another_run(trainer, f"the classes {saved['classes']}, not {self.label_names}")
-            self._build(saved["classes"])
+            self._build(list(map(label_name, saved["classes"])))
         runs.refuse_other_checkpoint(trainer, saved, self._run() if saved else {})
         super().on_load_checkpoint(checkpoint)

@@ -8,15 +8,17 @@ from typing import Any
 
 from torch import nn
 
+from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.strategies.export import causal_lm
 
 from ...sites import InputError
+from ...wording import listed
 from ..finetune import pretrained
 from ..finetune.pretrained import Tokenization
 
 
 def tokenization(name: str) -> Tokenization:
-    """Load the tokenizer of a model. One without a token for padding takes the end of a text.
+    """Load the tokenizer of a model. One without a usable token for padding takes the end of a text.
 
     Raises:
         InputError: the model cannot classify, or cannot be loaded.
@@ -29,15 +31,23 @@ def tokenization(name: str) -> Tokenization:
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
     if type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         raise InputError(f"--model.name={name}: transformers has no classifier of texts for {type(config).__name__}")
-    if tokenizer.pad_token is None:
-        tokenizer.pad_token = tokenizer.eos_token
-    if tokenizer.pad_token is None or len(tokenizer) <= len(tokenizer.all_special_tokens):
-        raise InputError(f"--model.name={name}: has no tokenizer with a token for padding")
-    text = config.get_text_config()
-    # RoBERTa has two positions more than it takes tokens; XLNet has no limit, and says -1.
-    limits = (getattr(text, "max_position_embeddings", None), tokenizer.model_max_length)
+    vocab_size = getattr(config.get_text_config(), "vocab_size", None)
+    candidates = filter(None, (tokenizer.pad_token, tokenizer.eos_token, tokenizer.unk_token))
+    embedded = [each for each in candidates if not vocab_size or tokenizer.convert_tokens_to_ids(each) < vocab_size]
+    if not embedded or len(tokenizer) <= len(tokenizer.all_special_tokens):
+        raise InputError(
+            f"--model.name={name}: has no tokenizer with a token for padding that the model has an embedding for"
+        )
+    if tokenizer.pad_token != embedded[0]:
+        tokenizer.pad_token = embedded[0]
+    # Padding on the left would shift the positions of a text. But XLNet classifies by the last position of the batch.
+    side = "left" if getattr(config, "summary_type", None) == "last" else "right"
+    tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = side
+    limits = (pretrained.max_context(config), tokenizer.model_max_length)
     limit = min((each for each in limits if each and 0 < each < 1e9), default=None)
-    return Tokenization(name, tokenizer, limit, getattr(text, "vocab_size", None))
+    if limit is not None:
+        tokenizer.model_max_length = limit  # so that the export can cut long texts, too
+    return Tokenization(name, tokenizer, limit, vocab_size)
 
 
 def load(
@@ -73,6 +83,11 @@ def load(
     lacking = [key for key in new - head if ".pooler." not in key]  # models for masked tokens are saved without it
     pretrained.check_weights(name, ignored, {"missing_keys": lacking, "unexpected_keys": []})
     if known != classes:
+        if any(kind.endswith("Classification") for kind in config.architectures or ()):
+            rank_zero_warn(
+                f"--model.name={name}: its trained last layer is replaced by a random one, since it has the classes "
+                f"{listed(known)}, and the data has {listed(classes)}; it stays if --data.classes lists its classes in that order"
+            )
         for path, layer in model.named_modules():
             if isinstance(layer, nn.Linear) and layer.out_features == len(classes) and f"{path}.weight" in head - new:
                 layer.reset_parameters()

@@ -25,6 +25,7 @@ _PAIRS = (
     ("question", "sentence"),
     ("question", "passage"),
     ("query", "passage"),
+    ("#1 string", "#2 string"),
 )
 _TEXTS = (
     "text",
@@ -39,7 +40,24 @@ _TEXTS = (
     "question",
     "query",
 )
-_LABELS = ("label_text", "label_name", "label", "labels", "class", "category", "sentiment", "intent", "topic", "target")
+LABELS = (
+    "label_text",
+    "label_name",
+    "label",
+    "labels",
+    "class",
+    "category",
+    "sentiment",
+    "intent",
+    "topic",
+    "target",
+    "gold_label",
+    "is_duplicate",
+    "quality",
+)
+_ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
+_LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
+"""A list in a cell of a table, as Python, numpy and JSON write it."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +96,7 @@ class LabeledColumns(Columns):
         if self.names is not None:
             return self.names if present.issuperset(self.names) else []
         texts = next((each for each in (*_PAIRS, *zip(_TEXTS)) if present.issuperset(each)), None)
-        label = next((name for name in _LABELS if name in present), None)
+        label = next((name for name in LABELS if name in present), None)
         return [*texts, label] if texts and label else []
 
     def wanted(self, names: Sequence[str]) -> list[str]:
@@ -128,6 +146,8 @@ class LabeledColumns(Columns):
         )
 
     def _label(self, value: Any, column: str) -> str:
+        if isinstance(value, str) and _LIST.fullmatch(value.strip()):
+            value = [entry.strip("'\"") for entry in re.findall(_ENTRY, value)]
         if isinstance(value, list) and len(value) == 1:
             (value,) = value
         if isinstance(value, list) and value:
@@ -135,13 +155,23 @@ class LabeledColumns(Columns):
         if column in self._classes and isinstance(value, int):
             names = self._classes[column]
             return names[value] if 0 <= value < len(names) else ""  # -1 means that it has none
-        name = " ".join(as_text(value, repr(column)).split())
-        number = unicodedata.normalize("NFKC", name)
-        if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
-            number = f"{float(number.replace(',', '.')):f}"
-        # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
-        if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", number):
-            return whole[1]
-        if re.fullmatch(r"-?0[.,]\d+", number):
+        name = label_name(as_text(value, repr(column)))
+        if re.fullmatch(r"-?0[.,]\d+", _as_number(name)):
             raise ValueError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
-        return name.lower() if name.lower() in ("true", "false") else name
+        return name
+
+
+def label_name(text: str) -> str:
+    """Return one spelling for the labels that mean one class."""
+    name = unicodedata.normalize("NFC", " ".join(text.split()))
+    # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
+    if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", _as_number(name)):
+        return whole[1]
+    return name.lower() if name.lower() in ("true", "false") else name
+
+
+def _as_number(name: str) -> str:
+    number = unicodedata.normalize("NFKC", name)
+    if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
+        return f"{float(number.replace(',', '.')):f}"
+    return number

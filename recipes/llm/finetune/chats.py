@@ -14,6 +14,8 @@ from .template import GUARD, STAND_IN, Span, Template, plain_template
 
 Tokens = tuple[list[int], list[bool]]
 """Tokens, and for each whether it is trained on."""
+_MARGIN = 256
+"""Tokens before a cut in a text that may differ from those of the whole text."""
 
 
 class LostError(ValueError):
@@ -43,9 +45,11 @@ class ChatTokens:
 
     Args:
         tokenizer: One of ``transformers``.
+        needed: The tokens of an example that will be used. Of a much longer one only the beginning is tokenized.
     """
 
-    def __init__(self, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: Any, needed: int | None = None) -> None:
+        self.needed = needed
         self.tokenizer = tokenizer
         given = tokenizer.chat_template or plain_template(tokenizer)
         sources = given if isinstance(given, dict) else {"default": given}
@@ -190,7 +194,7 @@ class ChatTokens:
 
     def _tokens(self, draft: _Draft, messages: list[Message]) -> Tokens:
         """Tokenize a draft, and hold the decoded answers against the messages."""
-        text, spans = draft.text, list(draft.answers.values())
+        text, spans = self._beginning(draft.text), list(draft.answers.values())
         if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
             encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
             ids = list(encoded["input_ids"])
@@ -203,13 +207,28 @@ class ChatTokens:
             trained = [any(first <= k < last for first, last in counted) for k in range(len(ids))]
         answers = [token for token, flag in zip(ids, trained, strict=True) if flag]
         decoded = self.tokenizer.decode(answers, clean_up_tokenization_spaces=False)
-        for k in draft.answers:
-            for _, spellings in written.parts(messages[k]):
+        for k, (start, end) in draft.answers.items():
+            parts = [spellings for _, spellings in written.parts(messages[k])]
+            if end > len(text):
+                parts = [[text[start:]]]
+            for spellings in parts:
                 if not any(written.spells(decoded, spelling) for spelling in spellings):
                     raise UnspellableError("characters in an answer that the tokenizer lacks")
+        if len(text) < len(draft.text):
+            trained[-1] = True  # stands for the rest, which ends with an answer: the caller reports it as cut
         if ids[:2] == [self.tokenizer.bos_token_id] * 2:
             return ids[1:], trained[1:]
         return ids, trained
+
+    def _beginning(self, text: str) -> str:
+        """Return enough of a text for the needed tokens. A tokenizer takes hundreds of bytes for each character."""
+        if self.needed is None:
+            return text
+        tokens = self.needed + _MARGIN
+        size = 16 * tokens
+        while size < len(text) and len(self._encode(text[:size])) < tokens:
+            size *= 2
+        return text[:size]
 
     def _encode(self, text: str) -> list[int]:
         return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])

@@ -11,6 +11,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
@@ -18,22 +19,24 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
 from ...continuing import continuing
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
 from ...wording import listed
-from . import cache, files, parallel, preview, rows
+from . import cache, files, hub, parallel, preview, rows
+from .copies import Copies, Passages
 from .examples import CausalMaker, Maker
 from .pretrained import Tokenization
 from .records import Columns, Record
-from .stored import IGNORED, Examples
+from .stored import IGNORED, Examples, shifted
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 _CONTEXT = 1024
-_READER = 3
+_READER = 4
 """Is raised when the same files may give other tokens than before; a run then continues although its digests differ."""
 _SAMPLE_PROMPT = 16
 """Tokens of a text that a sample continues."""
@@ -49,11 +52,13 @@ class TextData(LightningDataModule):
     only how many examples they have.
 
     Args:
-        path: A file (JSONL, JSON, CSV, TSV, parquet, Arrow or text) or a folder of them; ``None`` takes the example chats.
-        val_path: The same for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
+        path: A file (JSONL, JSON, CSV, TSV, parquet, Arrow or text), a folder, a pattern, a list of these, or a data set
+            of the Hugging Face hub. ``None`` takes the example chats.
+        val_path: Files for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
         val_fraction: The share of the examples that is held out; 0 trains without validation.
         max_val: The largest number of examples that is held out.
         columns: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
+            For a table without a header, their positions from 0.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
         encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
@@ -62,6 +67,9 @@ class TextData(LightningDataModule):
             hold the same ones. Needed only if there are such ranks.
         cache: The folder that keeps tokenized files. ``None`` means ``~/.cache/lightning_dopt/tokens``, and keeps neither files
             below 1 MB nor those of a private run.
+        config: The configuration of a data set of the hub.
+        split: Its split for training, such as ``train[:1000]``. For files, ``all`` trains on each, whatever its name is.
+        val_split: Its split for validation; ``None`` takes one that is named so.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -72,26 +80,30 @@ class TextData(LightningDataModule):
 
     def __init__(
         self,
-        path: str | None = None,
+        path: str | list[str] | None = None,
         *,
-        val_path: str | None = None,
+        val_path: str | list[str] | None = None,
         val_fraction: float = 0.1,
         max_val: int = 500,
-        columns: list[str] | None = None,
+        columns: list[str | int] | None = None,
         context: int | None = None,
         batch_size: int = 4,
         encoding: str | None = None,
         seed: int = 0,
         same_data: bool | None = None,
         cache: str | None = None,
+        config: str | None = None,
+        split: str | None = None,
+        val_split: str | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
-        self.path = str(EXAMPLE if path is None else path)
+        self._paths = files.as_list(str(EXAMPLE) if path is None else path)
+        self.path = ", ".join(self._paths)
         self.val_path = val_path
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
-        self.columns = self._kind_of_columns(columns)
+        self.columns = self._kind_of_columns(None if columns is None else [str(column) for column in columns])
         self.context = None if context is None else check_int(name, "context", context, 2)
         self.batch_size = check_int(name, "batch_size", batch_size, 1)
         self.seed = check_int(name, "seed", seed, 0)
@@ -103,9 +115,22 @@ class TextData(LightningDataModule):
             self.encoding = None if encoding is None else codecs.lookup(encoding).name
         except LookupError as error:
             raise InputError(f"--data.encoding={encoding}: unknown; such as utf-8, cp1252 or gb18030") from error
-        splits = files.splits(self.path, files.find(self.path, "--data.path"))
+        if val_path is not None and val_split is not None:
+            raise InputError("--data.val_path and --data.val_split both name the validation data: give one")
+        self._on_hub: dict[str, str] = {}
+        """For ``train`` and ``val``, the name of the split if it is from the hub."""
+        self._separates_copies = True
+        if data_set := hub.name_in(self.path):
+            splits = self._download(data_set, config, split, val_split)
+        elif config is not None or val_split is not None or split not in (None, "all"):
+            raise InputError(
+                f"--data.config, --data.split and --data.val_split are for a data set of the hub, and {self.path} is a local "
+                "path: name its files in --data.path and --data.val_path"
+            )
+        else:
+            splits = self._find_all(self._paths, "--data.path", whole=split == "all")
         if val_path is not None:
-            held_out = files.find(val_path, "--data.val_path")
+            held_out = self._find_all(files.as_list(val_path), "--data.val_path", whole=True)["train"]
             places = {file.resolve() for file in held_out}
             splits = {name: [file for file in own if file.resolve() not in places] for name, own in splits.items()}
             splits |= {"val": held_out, "test": splits["test"] + splits["val"]}
@@ -124,13 +149,43 @@ class TextData(LightningDataModule):
         self.has_chats = False
         """After ``setup``: whether any rank has chats."""
 
+    def _download(
+        self, name: str, config: str | None, split: str | None, val_split: str | None
+    ) -> dict[str, list[Path]]:
+        data_set = hub.DataSet(name, config)
+        split, val_split = data_set.choose(split, val_split)
+        if config is not None:
+            name = f"{name} ({config})"
+        splits = {"train": data_set.files(split, "--data.split"), "val": [], "test": []}
+        self._on_hub["train"] = f"{name}, split {split}"
+        if val_split is not None and self.val_path is None:
+            splits["val"] = data_set.files(val_split, "--data.val_split")
+            self._on_hub["val"] = f"split {val_split}"
+        return splits
+
+    def _find_all(self, paths: list[str], option: str, whole: bool) -> dict[str, list[Path]]:
+        """Return the files of each split, each once. With ``whole`` all are under ``train``."""
+        splits: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
+        seen: set[Path] = set()
+        for path in paths:
+            for name, found in self._find(path, option, whole).items():
+                splits[name] += [file for file in found if file.absolute() not in seen]
+                seen.update(file.absolute() for file in found)
+        return splits
+
+    def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
+        found = files.find(path, option)
+        if whole:
+            return {"train": found}
+        return files.splits(path, found)
+
     def _look_into(self, chosen: list[Path]) -> None:
         """Read the first record of each file: most mistakes show there, before other ranks wait for this one."""
         empty = [file for file in chosen if next(self._records(file), None) is None]
         if len(empty) == len(chosen):
             raise InputError(f"{empty[0]}: has no {self._content}")
         if empty:
-            rank_zero_warn(f"{len(empty)} file(s) have no {self._content}, such as {empty[0]}")
+            rank_zero_warn(f"{len(empty)} file(s) have no {self._content}, such as {listed(empty[:1])}")
 
     def _records(self, file: Path) -> Iterator[tuple[str, Record]]:
         return rows.records(file, self.columns, self.encoding)
@@ -167,8 +222,8 @@ class TextData(LightningDataModule):
         self.tokens_per_example = sum(rank["tokens"] for rank in ranks) / len(ranks)
         self._fingerprints = {rank["replica"]: rank["fingerprint"] for rank in ranks}
         self.has_chats = any(rank["chats"] for rank in ranks)
-        rank_zero_info(self._file_names(3))
-        rank_zero_info(self._column_names())
+        for line in self._sources(3):
+            rank_zero_info(line)
         for fingerprint, line in {rank["fingerprint"]: rank["line"] for rank in ranks}.items():
             readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
             rank_zero_info(f"rank {', '.join(readers)}: {line}")
@@ -202,12 +257,15 @@ class TextData(LightningDataModule):
             raise InputError(f"--data.context={self.context}: {model.name} takes at most {limit} tokens")
         self._context = self.context or min(_CONTEXT, limit or _CONTEXT)
         examples = self._examples(self._files, model, self.path)
+        self._overlap: list[str] = []
         if self._val_files:
             val = self._examples(self._val_files, model, str(self._val_files[0]))
             splits = self._split(examples, torch.arange(len(examples))), self._split(val, torch.arange(len(val)))
+            self._note_overlap(examples, val)
         else:
-            held_out = self._held_out(examples)
-            splits = self._split(examples, (~held_out).nonzero()[:, 0]), self._split(examples, held_out.nonzero()[:, 0])
+            splits = self._hold_out(examples)
+        for note in self._overlap:
+            warnings.warn(note, stacklevel=1)
         self.columns = self._kind_of_columns(self.columns.names)
         for split in splits:
             self.columns.used.update(split.examples.about["used"])
@@ -216,6 +274,36 @@ class TextData(LightningDataModule):
             message = f"{self.path}: unused columns: {listed(map(repr, sorted(self.columns.unused)), 30)}"
             warnings.warn(f"{message}; --data.columns names those to train on", stacklevel=1)
         return splits
+
+    def _note_overlap(self, train: Examples, val: Examples) -> None:
+        if seen := int(torch.isin(val.digests, train.digests).sum()):
+            self._overlap.append(f"{seen:,} example(s) for validation are also trained on")
+        if seen := int(np.isin(val.documents[:, 0], train.documents[:, 0]).sum()):
+            self._overlap.append(f"{seen:,} document(s) for validation are also trained on")
+
+    def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
+        """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
+        held_out = self._held_out(examples)
+        copies = Copies(examples)
+        if copies.count and held_out.any():
+            note = f"{copies.count:,} document(s) are duplicates"
+            # A share of all blocks would cover nearly all of a text that is repeated often.
+            originals = self._lowest_hashes(examples, examples.digests[copies.mostly_new()])
+            passages = copies.of(originals)
+            trained = ~originals & (passages.counts < examples.targets)
+            # In a private run no example may depend on the content of another.
+            if self._separates_copies and not self.private and originals.any() and trained.any():
+                cut = int(passages.counts[~originals].sum())
+                self._overlap.append(f"{note}; {cut:,} of their tokens are not trained on, since validation has them")
+                return Split(examples, trained.nonzero()[:, 0], passages), Split(examples, originals.nonzero()[:, 0])
+            self._overlap.append(
+                f"{note}, so text for validation may be also trained on; --data.val_path names other text"
+            )
+        return self._split(examples, (~held_out).nonzero()[:, 0]), self._split(examples, held_out.nonzero()[:, 0])
+
+    def _reading(self, chosen: list[Path]) -> list[Any]:
+        """Return what decides the examples of files besides their content and the model, as JSON values."""
+        return [self._context, self.private, self.columns.names, self.encoding]
 
     def _maker(self, model: Tokenization) -> Maker:
         return CausalMaker(model, self._context, self.private)
@@ -239,14 +327,14 @@ class TextData(LightningDataModule):
         if (folder := self._cache_folder(chosen)) is None:
             examples = cache.temporary(write)
         else:
-            options = [model.identity(), self._context, self.private, self.columns.names, self.encoding]
+            options = [model.identity(), *self._reading(chosen)]
             examples = cache.cached(folder / cache.key(chosen, options, [type(maker)]), write)
             rank_zero_info(f"the tokens of {source} are kept in {folder}")
         notes = examples.about["notes"]
         for then, now in zip(examples.about["files"], chosen, strict=True):  # the files may have moved since
             notes[:] = [note.replace(f" at {then}", f" at {now}") for note in notes]
         for note in notes:
-            warnings.warn(note, stacklevel=1)  # on every rank, since each may have its own files
+            warnings.warn(printable(note), stacklevel=1)  # on every rank, since each may have its own files
         return examples
 
     def _cache_folder(self, chosen: list[Path]) -> Path | None:
@@ -257,14 +345,19 @@ class TextData(LightningDataModule):
 
     def _held_out(self, examples: Examples) -> Tensor:
         """Return for each example whether it is for validation."""
-        # By their hashes, so that copies of an example are on one side, and ranks agree without a seed.
-        distinct = examples.digests.unique()
-        count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
-        if count == len(distinct):
+        held_out = self._lowest_hashes(examples, examples.digests)
+        if held_out.all():
+            distinct = examples.digests.unique()
             raise InputError(
                 f"{self.path}: {len(distinct)} distinct example(s) are too few to hold some out; add data, or set "
                 "--data.val_fraction 0 or a smaller --data.context"
             )
+        return held_out
+
+    def _lowest_hashes(self, examples: Examples, candidates: Tensor) -> Tensor:
+        """Choose examples by their hashes, so that equal ones are on one side, and ranks agree without a seed."""
+        distinct = candidates.unique()
+        count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
         return torch.isin(examples.digests, distinct[:count])
 
     # ------------------------------------------------------------------ reports
@@ -278,7 +371,7 @@ class TextData(LightningDataModule):
             sheet: Is for pictures only.
         """
         self.train, self.val = train, val = self._read(model)
-        lines = [self._file_names(20), self._column_names(), self._counts()]
+        lines = [*self._sources(20), self._counts()]
         for name, split in (("training", train), ("validation", val)):
             if len(split):
                 lengths = preview.spread(split.examples.lengths[split.indices] - 1)
@@ -287,7 +380,7 @@ class TextData(LightningDataModule):
         stops = model.stops_after_training(chats=train.examples.about["chats"] > 0)
         lines += self._notes(f"the trained model stops at: {listed(model.tokenizer.decode([stop]) for stop in stops)}")
         for index in preview.chosen(len(train), examples):
-            row = train.examples.row(int(train.indices[index]))
+            row = train.row(index)
             lines += [
                 "",
                 f"example {index + 1:,} of {len(train):,}; {preview.LEGEND}",
@@ -297,8 +390,9 @@ class TextData(LightningDataModule):
 
     def card_facts(self) -> dict[str, Any]:
         """After ``setup``: what the model card says about the data. It names no folder of this machine."""
+        local = listed(os.path.basename(os.path.abspath(path)) for path in self._paths)
         return {
-            "source on the first machine": os.path.basename(os.path.abspath(self.path)),
+            "source on the first machine": self._on_hub.get("train", local),
             "training examples": self._shares.total,
             "validation examples": self._val_shares.total,
             "context": self._context,
@@ -308,18 +402,24 @@ class TextData(LightningDataModule):
     def _notes(self, *more: str) -> list[str]:
         """Say whether validation has examples of training, then ``more``, then what was cut or left out."""
         train, val = self.train, self.val
-        seen = int(torch.isin(val.examples.digests[val.indices], train.examples.digests[train.indices]).sum())
-        repeated = [f"{seen:,} example(s) for validation are also trained on"] if seen else []
-        return list(dict.fromkeys([*repeated, *more, *train.examples.about["notes"], *val.examples.about["notes"]]))
+        return list(
+            dict.fromkeys([*self._overlap, *more, *train.examples.about["notes"], *val.examples.about["notes"]])
+        )
 
-    def _file_names(self, most: int) -> str:
-        val = listed(self._val_files, most) if self._val_files or not self.val_fraction else "some of its examples"
-        left_out = f"; left out: {listed(self._other_files, most)}" if self._other_files else ""
-        return f"training: {listed(self._files, most)}; validation: {val}{left_out}"
-
-    def _column_names(self) -> str:
-        used, unused = (listed(map(repr, sorted(names)), 30) for names in (self.columns.used, self.columns.unused))
-        return f"columns used: {used}; unused: {unused}"
+    def _sources(self, most: int) -> list[str]:
+        """Name the files, and the columns if there are any."""
+        train = self._on_hub.get("train") or listed(self._files, most)
+        val = self._on_hub.get("val") or listed(self._val_files, most)
+        if self.val_fraction and not self._val_files:
+            val = "held out from the training data"
+        lines = [f"training: {train}; validation: {val}"]
+        if self._other_files:
+            lines[-1] += f"; left out: {listed(self._other_files, most)}"
+        if self.columns.used:
+            lines.append(f"columns used: {listed(map(repr, sorted(self.columns.used)), 30)}")
+            if self.columns.unused:
+                lines[-1] += f"; unused: {listed(map(repr, sorted(self.columns.unused)), 30)}"
+        return lines
 
     def _counts(self) -> str:
         """Other ranks get this line, so in a private run it has only the numbers of examples."""
@@ -378,7 +478,12 @@ class TextData(LightningDataModule):
     def state_dict(self) -> dict[str, Any]:
         """What a resumed run must have in common with this one."""
         options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
-        return {"options": options, "fingerprints": self._fingerprints, "reader": _READER}
+        return {
+            "options": options,
+            "fingerprints": self._fingerprints,
+            "reader": _READER,
+            "separates_copies": self._separates_copies,
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Refuse to continue a run with other data.
@@ -393,6 +498,11 @@ class TextData(LightningDataModule):
         for name, value in state_dict["options"].items():
             if now["options"][name] != value:
                 raise another_run(trainer, f"--data.{name} {value}, not {now['options'][name]}")
+        # A run of an earlier release keeps its division of duplicates, unless the strategy has its loaders already.
+        if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
+            self._separates_copies = False
+            if state_dict["fingerprints"] != self._fingerprints:
+                self.setup("fit")
         for replica, fingerprint in state_dict["fingerprints"].items():
             if self._fingerprints.get(replica, fingerprint) == fingerprint:
                 continue
@@ -417,12 +527,31 @@ def another_run(trainer: Any, difference: str) -> InputError:
 
 
 class Split(Dataset[tuple[Tensor, Tensor]]):
-    """Some of the examples, as inputs and targets; the index :data:`PAD` gives one without a loss."""
+    """Some of the examples, as inputs and targets; the index :data:`PAD` gives one without a loss.
 
-    def __init__(self, examples: Examples, indices: Tensor) -> None:
+    Args:
+        examples: All of them.
+        indices: Those of this split.
+        without: Passages that are cut out of its blocks of text.
+    """
+
+    def __init__(self, examples: Examples, indices: Tensor, without: Passages | None = None) -> None:
         self.examples, self.indices = examples, indices
         self.targets = examples.targets[indices]
         self.fingerprint = examples.fingerprint(indices)
+        self._without = without
+        if without is not None and (cut := without.counts[indices]).any():
+            self.targets -= cut
+            self.fingerprint += f"-{int(cut.sum())}"
+
+    def row(self, index: int) -> tuple[Tensor, Tensor]:
+        """Return the tokens of an example, and the mark of each."""
+        number = int(self.indices[index])
+        ids, marks = self.examples.row(number)
+        if self._without is None or not self._without.counts[number]:
+            return ids, marks
+        kept = self._without.outside(number, len(ids))
+        return ids[kept], marks[kept]
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -430,7 +559,7 @@ class Split(Dataset[tuple[Tensor, Tensor]]):
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         if index == PAD:
             return torch.tensor([0]), torch.tensor([IGNORED])
-        return self.examples[int(self.indices[index])]
+        return shifted(*self.row(index))
 
 
 def _collate(examples: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:

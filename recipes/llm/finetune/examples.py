@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 
@@ -52,7 +52,7 @@ class Maker:
         Raises:
             InputError: a record cannot be read or does not suit the model, or none has something to train on.
         """
-        examples = self._examples(self._made(records))
+        examples = self._examples(self._made(records), folder)
         first = next(examples, None)
         if first is None:
             raise InputError("; ".join([f"{source}: has nothing to train on", *self._notes()]))
@@ -75,8 +75,8 @@ class Maker:
         """Tokenize one record, in any process."""
         raise NotImplementedError
 
-    def _examples(self, made: Iterator[Any]) -> Iterator[Example]:
-        """Turn the results of :meth:`_tokenized` into examples, in the main process."""
+    def _examples(self, made: Iterator[Any], folder: Path) -> Iterator[Example]:
+        """Turn the results of :meth:`_tokenized` into examples, in the main process. Further files go into the folder."""
         raise NotImplementedError
 
     def _about(self) -> dict[str, Any]:
@@ -97,7 +97,8 @@ class Maker:
             token = self.tokenizer.convert_ids_to_tokens(max(ids))
             raise InputError(
                 f"{place}: the tokenizer gives {token!r} the number {max(ids)}, but {self.model.name} has {size} embeddings: "
-                "save the model after resize_token_embeddings(len(tokenizer))"
+                "save the model after resize_token_embeddings(len(tokenizer)), or for llm/pretrain raise vocab_size in "
+                "--model.config"
             )
         return array
 
@@ -114,14 +115,18 @@ class CausalMaker(Maker):
     def __init__(self, model: Tokenization, context: int, private: bool = False) -> None:
         super().__init__(model, context)
         self.private = private
-        self.chat_tokens = ChatTokens(model.tokenizer)
+        self.chat_tokens = ChatTokens(model.tokenizer, context + 1)
         self._chats = 0
         self._backend: Any = None
 
     def _tokenized(self, record: Text | Chat, place: str) -> np.ndarray | list[Example]:
         return list(self._chat(record, place)) if isinstance(record, Chat) else self._text(record, place)
 
-    def _examples(self, made: Iterator[np.ndarray | list[Example]]) -> Iterator[Example]:
+    def _examples(self, made: Iterator[np.ndarray | list[Example]], folder: Path) -> Iterator[Example]:
+        with (folder / stored.DOCUMENTS).open("wb") as documents:
+            yield from self._packed(made, documents)
+
+    def _packed(self, made: Iterator[np.ndarray | list[Example]], documents: BinaryIO) -> Iterator[Example]:
         """Blocks of text overlap by one token, so that each token but the first is a target once."""
         packed = np.empty(0, "<i4")
         for each in made:
@@ -129,6 +134,8 @@ class CausalMaker(Maker):
                 self._chats += bool(each)
                 yield from each
                 continue
+            if len(each):
+                documents.write(hashlib.sha256(each.tobytes()).digest()[:8] + len(each).to_bytes(8, "little"))
             packed = np.concatenate([packed, each])
             while len(packed) > self.context:
                 yield _block(packed[: self.context + 1])

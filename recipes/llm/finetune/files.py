@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import re
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 
-from lightning_dopt.files import COMPRESSED, read_text, suffix, walk
+from lightning_dopt.files import COMPRESSED, is_hidden, read_text, suffix, walk
 
 from ...sites import InputError
-from ...splits import split_of_path
+from ...splits import names_of_splits, split_of_path
 from ...wording import listed
+from .outputs import without_outputs
 
 FORMATS = {
     ".jsonl": "json",
@@ -28,6 +31,10 @@ FORMATS = {
 }
 """The format of a file by its extension."""
 _NOTES = re.compile(r"(readme|license|licence|notice|dataset_infos?|dataset_dict)(\.|$)", re.IGNORECASE)
+_TRAIN = re.compile(r"^train[-_.]|[-_.]train[-_\d]*$")
+_VAL = re.compile(r"^(val|valid|eval)[-_.]|[-_.](val|valid|validation|dev|eval|holdout)[-_\d]*$")
+"""Prefixes and suffixes with which people mark a split, and which titles rarely have."""
+_WILDCARD = re.compile(r"[*?[]")
 _KNOWN = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSED)}"
 
 
@@ -36,24 +43,64 @@ def format_of(file: Path) -> str | None:
     return FORMATS.get(suffix(file))
 
 
+Paths = str | Sequence[str]
+"""A file, a folder or a pattern, or a list of them."""
+
+
+def as_list(paths: Paths) -> list[str]:
+    """Return the paths of an option."""
+    if isinstance(paths, str | os.PathLike):
+        return [str(paths)]
+    return [str(path) for path in paths] or [""]
+
+
+def root_of(path: str) -> Path:
+    """Return the file or the folder of a path; of a pattern, the folder before its first wildcard."""
+    root = Path(path).expanduser()
+    while not root.exists() and _WILDCARD.search(str(root)):
+        root = root.parent
+    return root
+
+
+def visible(path: str, option: str) -> list[Path]:
+    """List the files of a path, without hidden files, notes such as a README, and what training has written.
+
+    Raises:
+        InputError: nothing is there.
+    """
+    place = Path(path).expanduser()
+    if path and place.exists():
+        if not place.is_dir():
+            return [place]
+        found = list(walk(place))
+    elif _WILDCARD.search(path):
+        found = []
+        for match in map(Path, glob.glob(str(place), recursive=True)):
+            if not any(map(is_hidden, match.relative_to(root_of(path)).parts)):
+                found += walk(match) if match.is_dir() else [match]
+        if not found:
+            raise InputError(f"{option}={path}: no file matches this pattern")
+    else:
+        raise InputError(f"{option}={path}: no such file or folder")
+    found = sorted({file for file in found if not _NOTES.match(file.name)})
+    return _without_bookkeeping(without_outputs(found, root_of(path)))
+
+
 def find(path: str, option: str) -> list[Path]:
-    """List a file, or the data files in a folder and its subfolders, without hidden files and notes such as a README.
+    """List the data files among the :func:`visible` ones. A file that is named by itself needs no extension.
 
     Raises:
         InputError: there is no data file.
     """
-    root = Path(path).expanduser()
-    if not path or not root.exists():
-        raise InputError(f"{option}={path}: no such file or folder")
-    if not root.is_dir():
-        if format_of(root) is None:
+    found = visible(path, option)
+    if found == [Path(path).expanduser()]:
+        if format_of(found[0]) is None and suffix(found[0]):
             raise InputError(f"{option}={path}: unknown format; known are {_KNOWN}")
-        return [root]
-    visible = _without_bookkeeping(sorted(file for file in walk(root) if not _NOTES.match(file.name)))
-    files = [file for file in visible if format_of(file) is not None]
+        return found
+    files = [file for file in found if format_of(file) is not None]
     if not files:
         raise InputError(f"{option}={path}: the folder has no data file; known are {_KNOWN}")
-    if others := [file for file in visible if format_of(file) is None]:
+    if others := [file for file in found if format_of(file) is None]:
         warnings.warn(
             f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}", stacklevel=1
         )
@@ -79,16 +126,29 @@ def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
     Raises:
         InputError: there are several splits, and none to train on.
     """
-    root = Path(path).expanduser()
+    root = root_of(path)
     common = os.path.commonpath([file.parent.relative_to(root) for file in files]) if root.is_dir() else ""
     names = {file: _names(file, root / common) for file in files}  # a folder that holds all of them tells none apart
-    has_train = any(split_of_path(parts) == "train" for parts in names.values())
+    certain = names_of_splits({name for parts in names.values() for name in parts})
+    by_word = {file: split_of_path(parts) for file, parts in names.items()}
+    has_train = any(_TRAIN.search(name) or certain.get(name) == "train" for parts in names.values() for name in parts)
+    has_titles = not has_train or None in by_word.values()
     found: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
+    guessed = []
     for file, parts in names.items():
-        # Among documents, "dev guide.md" is a title.
-        alone = format_of(file) == "text" and not has_train
-        found[split_of_path(parts, alone=alone) or "train"].append(file)
+        split = split_of_path(name for name in parts if name in certain)
+        is_marked = has_train and any(map(_VAL.search, parts))
+        if is_marked or not has_titles:
+            split = by_word[file]
+        elif format_of(file) != "text":  # among documents, "the acid test" is a title
+            if split is None and by_word[file] == "val":
+                guessed.append(file)
+            split = by_word[file]
+        found[split or "train"].append(file)
     if found["train"]:
+        if guessed:
+            message = f"{path}: a word in the name makes {listed(guessed, 3)} validation data"
+            warnings.warn(f"{message}; --data.split all trains on every file", stacklevel=1)
         return found
     if found["val"] and found["test"]:
         raise InputError(f"--data.path={path}: has files for validation and testing only; name the one to train on")

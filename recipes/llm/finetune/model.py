@@ -109,7 +109,7 @@ class CausalLM(WholeRun):
         if quantize and not lora:
             raise InputError("--model.quantize=4: quantized weights cannot be trained; add --model.lora 8")
         self.quantize = quantize
-        self.tokenization = self.without_weights(name, lora=lora, chat_template=chat_template)
+        self.tokenization = self._tokenization(chat_template)
         self.tokenizer = self.tokenization.tokenizer
         self.model = self._load(attention, ignore_weights or ())
         self.max_context = self.tokenization.max_context
@@ -127,6 +127,9 @@ class CausalLM(WholeRun):
         self.strict_loading = not lora  # checkpoints leave frozen weights out
         self._pretrained = self._checksum()
         self._about: dict[str, Any] | None = None
+
+    def _tokenization(self, chat_template: str | None) -> Tokenization:
+        return self.without_weights(self.name, lora=self.lora, chat_template=chat_template)
 
     def _load(self, attention: str | None, ignored: Sequence[str]) -> Any:
         if not self.lora and pretrained.is_quantized(self.name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import os
@@ -15,7 +16,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from lightning_dopt.files import first_line, read_text
+from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.strategies.export import causal_lm
 
 from ...sites import InputError
@@ -76,8 +80,14 @@ class Tokenization:
             generation = transformers.GenerationConfig.from_pretrained(name)
         own = generation.eos_token_id
         stops = [] if own is None else [own] if isinstance(own, int) else list(own)
-        sizes = (getattr(text, key, None) for key in ("max_position_embeddings", "vocab_size"))
-        return cls(name, tokenizer, *sizes, stops=stops, adapter=adapter)  # type: ignore[misc]
+        ordinary = [stop for stop in stops if stop not in special_ids(tokenizer)]
+        if ordinary and tokenizer.eos_token_id not in stops and not adapter:
+            rank_zero_warn(
+                f"--model.name={name}: its configuration has eos_token_id {listed(ordinary)}, which is no special token of its "
+                f"tokenizer; the trained model stops at {tokenizer.eos_token!r} instead"
+            )
+            stops = [stop for stop in stops if stop not in ordinary]
+        return cls(name, tokenizer, max_context(config), getattr(text, "vocab_size", None), stops, adapter)
 
     def stops_after_training(self, chats: bool) -> list[int]:
         """Return the model's own stop tokens, the end of a text and, after training on ``chats``, the ends of an answer."""
@@ -109,6 +119,29 @@ class Tokenization:
             "the tokenizer of --model.name": _digest(tokens),
             "the template (--model.chat_template)": _digest(tokenizer.chat_template or plain_template(tokenizer)),
         }
+
+
+def special_ids(tokenizer: Any) -> set[int]:
+    """Return the tokens that are no ordinary text."""
+    return {*tokenizer.all_special_ids, *tokenizer.get_added_vocab().values()}
+
+
+def max_context(config: Any) -> int | None:
+    """Return the largest number of tokens that a model takes, if there is one."""
+    import transformers
+
+    text = config.get_text_config()
+    positions = getattr(text, "max_position_embeddings", None) or getattr(text, "max_seq_len", None)
+    if positions is None or positions < 0:  # XLNet says -1
+        return None
+    if type(text) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not text.is_encoder_decoder:
+        # RoBERTa and its relatives count positions from after the padding index. Only their layers show that.
+        with torch.device("meta"), torch.random.fork_rng(devices=[]):
+            skeleton = transformers.AutoModel.from_config(copy.deepcopy(text))
+        for path, layer in skeleton.named_modules():
+            if path.endswith("position_embeddings") and getattr(layer, "padding_idx", None) is not None:
+                return int(positions - layer.padding_idx - 1)
+    return int(positions)
 
 
 def load(

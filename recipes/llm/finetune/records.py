@@ -76,6 +76,13 @@ class Columns:
         self.unused: Counter[str] = Counter()
         """For each column, the rows that have a value in it and have not taken it."""
 
+    @property
+    def positions(self) -> list[int]:
+        """The names as positions in a table without a header; empty unless all are numbers."""
+        if self.names is None or not all(name.isdecimal() for name in self.names):
+            return []
+        return [int(name) for name in self.names]
+
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the one or two of these columns that are trained on, or none."""
         present = {normalized(name) for name in names}

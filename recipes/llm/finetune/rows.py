@@ -10,11 +10,13 @@ import json
 import re
 import warnings
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
 from lightning_dopt.files import EncodingError, first_line, lines, read_table, read_text, suffix
+from lightning_dopt.files.tables import Table, read_without_header
 
 from ...sites import InputError
 from . import files, json_rows
@@ -41,14 +43,21 @@ def records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tupl
     Raises:
         ValueError: with the file, the place and the cause.
     """
-    try:
+    with advising_encoding():
         yield from _records(file, columns, encoding)
+
+
+@contextmanager
+def advising_encoding() -> Iterator[None]:
+    """Add the option that helps to an error of the block about an encoding."""
+    try:
+        yield
     except EncodingError as error:
         raise InputError(f"{error}, or name its encoding, such as --data.encoding cp1252") from error
 
 
 def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tuple[str, Record]]:
-    kind = files.format_of(file)
+    kind = files.format_of(file) or "text"
     if kind == "text" and not columns.reads_documents:
         kind = "json" if read_text(file, encoding, 100).lstrip().startswith("{") else "table"
     elif kind == "text" and suffix(file) != ".md":
@@ -89,6 +98,8 @@ def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
         row = None
     if is_chat(row) or (isinstance(row, dict) and columns.fit(row)):
         return "json"
+    if columns.positions:
+        return "table"
     if len(short) < len(head) and not any(columns.fit(re.split(r'[,;\t|"]', line)) for line in short):
         return "text"  # looking further for a header would read a line of any length
     table = read_table(file, columns.fit, encoding)
@@ -182,17 +193,44 @@ def _without_filling(value: Any, of_tool: bool = False) -> Any:
 def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
     """Read a table with commas, semicolons, tabs or bars; titles may stand above its header."""
     table = read_table(file, columns.fit, encoding, keep_spaces=True)
+    if columns.positions and not _has_numbered_header(table, columns):
+        table = _by_position(file, columns, encoding)
     header = table.header
     if not header:
         return
     if not columns.fit(header):
-        raise InputError(f"{file}, line {table.line}: {columns.lacking(header)}")
+        raise InputError(
+            f"{file}, line {table.line}: {columns.lacking(header)}; if the table has no header, give positions from 0, "
+            "such as --data.columns '[1,0]'"
+        )
     known = [normalized(name) for name in header]
     if twice := [name for name in columns.wanted(header) if known.count(name) > 1]:
         raise InputError(f"{file}, line {table.line}: two columns are named {twice[0]!r}")
     needed = max(k for k, name in enumerate(header) if name) + 1
     for line, cells in table.rows:
         if len(cells) < needed or any(cell.strip() for cell in cells[len(header) :]):
+            first = "header" if table.line else "first row"
             hint = "is the row cut off?" if len(cells) < needed else f"put texts with {table.delimiter!r} in quotes"
-            raise InputError(f"{file}, line {line}: {len(cells)} fields, the header has {needed}; {hint}")
+            raise InputError(f"{file}, line {line}: {len(cells)} fields, the {first} has {needed}; {hint}")
         yield f"line {line}", dict(zip(header, cells, strict=False))
+
+
+def _has_numbered_header(table: Table, columns: Columns) -> bool:
+    """Check for numbers that are names: pandas numbers its columns, and a year is no position."""
+    if not columns.fit(table.header):
+        return False
+    names = [name for name in table.header if name]
+    counts_up = table.line == 1 and names == [str(k) for k in range(len(names))]
+    return counts_up or max(columns.positions) >= len(table.header)
+
+
+def _by_position(file: Path, columns: Columns, encoding: str | None) -> Table:
+    """Open a table without a header. If it has one with the usual names after all, that is no example."""
+    table = read_without_header(file, encoding)
+    if table.header and not columns.fit(table.header):
+        raise InputError(
+            f"{file}: --data.columns has the position {max(columns.positions)}, but the columns are 0 to {table.header[-1]}"
+        )
+    usual = type(columns)(None)
+    table.rows = ((line, cells) for line, cells in table.rows if line > 1 or not usual.fit(cells))
+    return table

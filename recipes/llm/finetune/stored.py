@@ -17,6 +17,8 @@ IGNORED = -100
 """The target of a position without a loss."""
 
 _TOKENS, _INDEX, _ABOUT = "tokens.bin", "index.bin", "about.json"
+DOCUMENTS = "documents.bin"
+"""For each document in the blocks of text, in their order: its hash and its number of tokens, as 64-bit integers."""
 
 
 class Example(NamedTuple):
@@ -44,6 +46,8 @@ def write(folder: Path, examples: Iterable[Example], vocab_size: int, about: Cal
             end += tokens.write(example.ids.astype(dtype).tobytes() + example.marks)
             index.write(np.array([end, len(example.ids), example.target], "<i8").tobytes() + example.digest)
         sizes = {_TOKENS: end, _INDEX: index.tell()}
+        if (folder / DOCUMENTS).exists():
+            sizes[DOCUMENTS] = (folder / DOCUMENTS).stat().st_size
         for file in (tokens, index):
             file.flush()
             os.fsync(file.fileno())
@@ -59,6 +63,11 @@ def is_whole(folder: Path) -> bool:
         return False
 
 
+def shifted(ids: Tensor, trained: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the inputs and the targets, which are the next tokens or :data:`IGNORED`."""
+    return ids[:-1], ids[1:].where(trained[1:].bool(), IGNORED)
+
+
 class Examples:
     """The examples of a folder. They stay readable when the folder is removed.
 
@@ -67,6 +76,7 @@ class Examples:
         targets: For each example, the number of tokens with a loss, or the number of its class.
         lengths: For each example, the number of its tokens.
         digests: For each example, a hash of its tokens; the examples of one chat share theirs.
+        documents: See :data:`DOCUMENTS`, shape (N, 2).
     """
 
     def __init__(self, folder: Path) -> None:
@@ -74,6 +84,14 @@ class Examples:
         self._tokens = np.memmap(folder / _TOKENS, np.uint8, "r")
         index = torch.from_numpy(np.fromfile(folder / _INDEX, "<i8").reshape(-1, 4))
         self._ends, self.lengths, self.targets, self.digests = index.T.contiguous()
+        self.documents: np.ndarray = np.empty((0, 2), "<i8")
+        if self.about["sizes"].get(DOCUMENTS):
+            self.documents = np.memmap(folder / DOCUMENTS, "<i8", "r").reshape(-1, 2)
+
+    def is_block(self) -> Tensor:
+        """Return for each example whether it is a block of text. Only those are stored without marks."""
+        sizes = self._ends.diff(prepend=self._ends.new_zeros(1))
+        return sizes.eq(self.lengths * np.dtype(self.about["dtype"]).itemsize)
 
     def __len__(self) -> int:
         return len(self.targets)
@@ -86,9 +104,7 @@ class Examples:
         return torch.from_numpy(ids.astype(np.int64)), torch.tensor(marks)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        """Return the inputs and the targets, which are the next tokens or :data:`IGNORED`."""
-        ids, trained = self.row(index)
-        return ids[:-1], ids[1:].where(trained[1:].bool(), IGNORED)
+        return shifted(*self.row(index))
 
     def fingerprint(self, indices: Tensor) -> str:
         """Return a digest of some examples, in their order."""

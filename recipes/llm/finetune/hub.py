@@ -1,0 +1,119 @@
+"""Data sets of the Hugging Face hub. ``datasets`` downloads them into Arrow files, which are then read like any others."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import re
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from lightning_dopt.files import first_line
+
+from ...sites import InputError
+from ...splits import split_of
+from ...wording import listed
+from .files import format_of
+
+_PREFIX = re.compile(r"hf://(datasets/)?|https://huggingface\.co/datasets/")
+
+
+def name_in(path: str) -> str | None:
+    """Return the name of the data set that a path means, or ``None`` if it is local or looks like a mistyped local path."""
+    if prefix := _PREFIX.match(path):
+        return path[prefix.end() :].rstrip("/")
+    if re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path) and not Path(path).parent.exists() and not format_of(Path(path)):
+        return path
+    return None
+
+
+class DataSet:
+    """A downloaded data set. Code that comes with it is not run.
+
+    Args:
+        name: Such as ``stanfordnlp/imdb``.
+        config: Its configuration, which the hub's pages call a subset; ``None`` takes the default one.
+
+    Raises:
+        InputError: it cannot be loaded.
+    """
+
+    def __init__(self, name: str, config: str | None) -> None:
+        import datasets
+
+        self.name = name
+        options = {}
+        if "trust_remote_code" in inspect.signature(datasets.load_dataset_builder).parameters:  # before datasets 4
+            options["trust_remote_code"] = False
+        with self._loading():
+            self._builder: Any = datasets.load_dataset_builder(name, config, **options)
+            self._builder.download_and_prepare()
+        self.splits = list(self._builder.info.splits)
+
+    def choose(self, split: str | None, val_split: str | None) -> tuple[str, str | None]:
+        """Return the splits for training and for validation: the given ones, or else those that are named so.
+
+        Raises:
+            InputError: the names do not tell which split to train on.
+        """
+        if split is None:
+            candidates = self._named("train") or self.splits
+            if len(candidates) > 1:
+                raise InputError(f"--data.path={self.name}: has the splits {listed(self.splits)}; set --data.split")
+            split = candidates[0]
+        if val_split is None:
+            trained = re.findall(r"[\w.]+", split)
+            val_split = next((name for name in self._named("val") if name not in trained and split != "all"), None)
+        return split, val_split
+
+    def _named(self, kind: str) -> list[str]:
+        if kind in self.splits:
+            return [kind]
+        return [name for name in self.splits if split_of(name) == kind]
+
+    def files(self, split: str, option: str) -> list[Path]:
+        """Return the files of a split, which may be a slice such as ``train[:1000]``.
+
+        Raises:
+            InputError: there is no such split.
+        """
+        try:
+            rows = self._builder.as_dataset(split)
+        except (ValueError, AssertionError) as error:
+            raise InputError(f"{option}={split}: {first_line(error)}") from error
+        if not len(rows):
+            raise InputError(f"{option}={split}: has no rows")
+        whole = [Path(each["filename"]) for each in rows.cache_files]
+        if split in self.splits:
+            return whole
+        # The files have all rows of the split. Their folder is that of one revision, so the slice never gets stale.
+        file = whole[0].with_name(f"slice-{hashlib.sha256(split.encode()).hexdigest()[:12]}.parquet")
+        if not file.exists():
+            with self._loading(), tempfile.TemporaryDirectory(dir=file.parent) as folder:
+                rows.to_parquet(Path(folder, file.name))
+                Path(folder, file.name).replace(file)
+        return [file]
+
+    @contextmanager
+    def _loading(self) -> Iterator[None]:
+        """Turn errors of the block into one line, and keep its progress bars out of logs."""
+        import datasets
+
+        hides = not datasets.are_progress_bars_disabled() and not sys.stderr.isatty()
+        if hides:
+            datasets.disable_progress_bars()
+        try:
+            yield
+        except Exception as error:  # of the hub, the network, or a reader
+            if configs := re.search(r"(?:available configs|not found\. Available): (\[.*?\])", str(error)):
+                raise InputError(f"--data.path={self.name}: set --data.config to one of {configs[1]}") from error
+            raise InputError(
+                f"--data.path={self.name}: no such file or folder, and it cannot be loaded from the hub: {first_line(error)}"
+            ) from error
+        finally:
+            if hides:
+                datasets.enable_progress_bars()

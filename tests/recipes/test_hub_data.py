@@ -1,0 +1,62 @@
+"""``--data.path`` with a data set of the hub, through ``datasets`` and a stand-in on loopback."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from lightning_dopt.recipes.llm.finetune.hub import name_in
+
+from tests.support import hub
+
+datasets = pytest.importorskip("datasets")
+
+# A new interpreter, since the libraries read the hub's address when they are imported.
+READ = """
+import json, sys
+from lightning_dopt.recipes.llm.classify import LabeledTexts
+
+for options in json.loads(sys.argv[1]):
+    try:
+        data = LabeledTexts(**{"path": "shop/reviews", **options})
+    except ValueError as error:
+        print(error)
+        continue
+    for files in (data._files, data._val_files):
+        print(*(f"{row.texts[0]}={row.label}" for file in files for _, row in data._records(file)), end=";")
+    print()
+"""
+
+
+@pytest.mark.slow
+def test_configurations_splits_slices_and_names_of_classes(tmp_path) -> None:
+    english = {"train": "abc.parquet", "validation": "d.parquet", "test": "e.parquet"}
+    files = {"README.md": hub.card({"en": english, "de": {"one": "d.parquet", "two": "e.parquet"}})}
+    for texts in ("abc", "d", "e"):
+        rows = datasets.Dataset.from_dict({"text": list(texts), "label": [0, 1, 0][: len(texts)]})
+        rows.cast_column("label", datasets.ClassLabel(names=["bad", "good"])).to_parquet(tmp_path / texts)
+        files[f"{texts}.parquet"] = (tmp_path / texts).read_bytes()
+    cases = {
+        "a=bad b=good c=bad;d=bad;": {"config": "en"},
+        "b=good;e=bad;": {"config": "en", "split": "train[1:2]", "val_split": "test"},
+        "a=bad b=good c=bad d=bad;;": {"config": "en", "split": "train+validation"},
+        "--data.path=shop/reviews: set --data.config to one of [": {},
+        "--data.path=shop/reviews: set --data.config": {"config": "fr"},
+        "--data.path=shop/reviews: has the splits one, two; set --data.split": {"config": "de"},
+        "--data.split=three: Unknown split": {"config": "de", "split": "three"},
+        "--data.path=shop/other: no such file or folder, and it cannot be loaded from the hub": {"path": "shop/other"},
+    }
+    with hub.serving("shop/reviews", files, tmp_path) as env:
+        command = [sys.executable, "-c", READ, json.dumps(list(cases.values()))]
+        done = subprocess.run(command, env=os.environ | env, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    for expected, line in zip(cases, done.stdout.splitlines(), strict=True):
+        assert line.startswith(expected), done.stdout
+
+
+def test_a_mistyped_local_path_is_not_sent_to_the_hub(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    assert not any(map(name_in, ["chats", "data/chats", "date/chats.jsonl", "./a", "~/a", "/a/b", "a/b/c", "a/*"]))
+    assert [name_in(path) for path in ("a/b-v1.0", "hf://datasets/data/b")] == ["a/b-v1.0", "data/b"]
