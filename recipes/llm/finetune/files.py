@@ -32,7 +32,7 @@ FORMATS = {
 """The format of a file by its extension."""
 _NOTES = re.compile(r"(readme|license|licence|notice|dataset_infos?|dataset_dict)(\.|$)", re.IGNORECASE)
 _TRAIN = re.compile(r"^train[-_.]|[-_.]train[-_\d]*$")
-_VAL = re.compile(r"^(val|valid|eval)[-_.]|[-_.](val|valid|validation|dev|eval|holdout)[-_\d]*$")
+_VAL = re.compile(r"^(val|valid|eval)[-_.]|[-_.](val|valid|validation|dev|eval|h[eo]ld[-_]?out)[-_\d]*$")
 """Prefixes and suffixes with which people mark a split, and which titles rarely have."""
 _WILDCARD = re.compile(r"[*?[]")
 _KNOWN = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSED)}"

@@ -30,6 +30,8 @@ def without_outputs(files: Iterable[Path], root: Path) -> list[Path]:
             return False
         if _NAMES.fullmatch(folder.name) or is_output(folder.parent):
             return True
+        if folder.name.startswith("version_") and (folder / "metrics.csv").exists():
+            return True
         return any(all((folder / name).exists() for name in names) for names in _CONTENTS)
 
     return [file for file in files if not _NAMES.fullmatch(file.name) and not is_output(file.parent)]
