@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeVar, get_args
 
 from torch import Tensor
@@ -22,8 +22,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.outer import FromOptimizer, Outer
-from lightning_dopt.outer.optimizers import Inner
-from lightning_dopt.outer.shaping import Shaping
+from lightning_dopt.outer.shaping import Message, Sender, Shaping
 from lightning_dopt.schedules import Every, When
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
@@ -110,13 +109,25 @@ class Sync(Part):
         changes = self.outer is not None or not self.codec.exact or self.apply.at_next_send or self.isotropic
         return "delta" if self.what.slot == "parameters" and over_mean and changes else "value"
 
-    def shaping(self, outer: Optimizer | None, inner: Inner) -> Shaping:
-        """Return what a rank does to its next message; see :meth:`Outer.shaping`."""
-        shaping = Shaping()
-        if self.outer is not None and outer is not None and self.signal == "delta":
+    @property
+    def shapes_changes(self) -> bool:
+        """Whether :meth:`shape` has anything to do."""
+        by_outer = self.outer is not None and self.outer.shapes_changes
+        return self.signal == "delta" and (self.isotropic or by_outer)
+
+    def sender(self, found: Sender) -> Sender:
+        """Return the facts about a replica that :meth:`shape` needs; see :meth:`Outer.sender`."""
+        if self.outer is None:
+            return found
+        return self.outer.sender(found)
+
+    def shape(self, changes: Mapping[str, Tensor], sender: Sender, outer: Optimizer | None) -> None:
+        """Change what a rank sends next, in place; see :meth:`Outer.shape`."""
+        if self.outer is not None and outer is not None:
             signs = isinstance(as_compressor(self.codec)[0], Sign)
-            shaping = self.outer.shaping(outer, inner, self.when.period or 1, signs)
-        return shaping if self.isotropic else shaping._replace(levelled=0.0)
+            self.outer.shape(changes, sender, Message(outer, self.when.period or 1, signs, self.isotropic))
+        elif self.isotropic:
+            Shaping().shape(changes, sender)
 
     @property
     def label(self) -> str:

@@ -16,8 +16,29 @@ T = TypeVar("T")
 
 def of_format(version: int, value: T) -> T:
     """Return a component with the defaults of the release that wrote a format; the same object if none has changed."""
-    value = _of_format_3(value) if version <= 3 else value
-    return _of_format_0(value) if version == 0 else value
+    if version == 4:
+        value = _of_format_4(value)
+    if version <= 3:
+        value = _of_format_3(value)
+    if version == 0:
+        value = _of_format_0(value)
+    return value
+
+
+def _of_format_4(plan: Any) -> Any:
+    """``slow_link`` had ``ScaledNesterov``, with a lower learning rate for rounds of fewer than 8 steps."""
+    if not isinstance(plan, resolve("plan:Plan")):
+        return plan
+    present = resolve("outer:BoundedNesterov")()
+    if all(sync.outer != present for sync in plan):
+        return plan
+    earlier = copy.copy(plan)
+    earlier.syncs = [copy.copy(sync) for sync in plan]
+    for sync in earlier:
+        if sync.outer == present:
+            lr = round(0.7 * min(1.0, (sync.when.period or 1) / 8) ** 0.5, 2)
+            sync.outer = resolve("outer:ScaledNesterov")(lr)
+    return earlier
 
 
 def _of_format_3(plan: Any) -> Any:
@@ -67,7 +88,8 @@ def adapting(plan: T) -> T:
         return plan
     earlier: Any = copy.copy(plan)
     sizes = {sync.topology.site_size or 1 for sync in earlier}
-    if earlier.fit_link or not any(earlier.syncs == resolve("plans:slow_link")(within=size).syncs for size in sizes):
+    adaptive = [_of_format_4(resolve("plans:slow_link")(within=size)).syncs for size in sizes]
+    if earlier.fit_link or _of_format_4(earlier).syncs not in adaptive:
         return plan
     earlier.fit_link = True
     return cast(T, earlier)
@@ -84,17 +106,15 @@ def as_begun(stored: Any, version: int, component: T) -> T | None:
         component: As this run has made it.
     """
     for candidate in (of_format(version, component), component):
-        if difference(stored, candidate, "it") is None:
+        if any(difference(stored, form, "it") is None for form in (candidate, adapting(candidate))):
             return candidate
-    if difference(stored, adapting(component), "it") is None:
-        return component
     return None
 
 
 def is_text_of(text: str, plan: Part) -> bool:
     """Return whether the text of a plan, in any format, describes this plan or what the same call made in an earlier one."""
     readings = (parsed(text), formats.plan_of_format_0(text))
-    return any(as_begun(stored, version, plan) is not None for stored in readings for version in (0, 3))
+    return any(as_begun(stored, version, plan) is not None for stored in readings for version in (0, 3, 4))
 
 
 def say_continues(begun: object, new: object) -> None:

@@ -18,7 +18,6 @@ from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.outer.optimizers import Inner
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.topology import Complete, Sites
@@ -39,7 +38,6 @@ class Builder:
         offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
         prefix: Put before the labels of the syncs.
         halves: Whether each sync of parameters gets two runners, with half of its tensors each.
-        inner: The kind of the inner optimizers.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -62,11 +60,10 @@ class Builder:
         offload: bool,
         prefix: str,
         halves: bool = False,
-        inner: Inner = "sgd",
     ) -> None:
         self.plan, self.world, self.flat, self.context = plan, world, flat, context
         self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
-        self.prefix, self.halves, self.inner = prefix, halves, inner
+        self.prefix, self.halves = prefix, halves
         self.storage = Storage(offload, None if plan.state_dtype == "float32" else getattr(torch, plan.state_dtype))
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
@@ -119,9 +116,7 @@ class Builder:
         self, sync: Sync, label: str, lanes: list[Lane], channels: list[Channel], corrections: list[BoundCorrection]
     ) -> SyncRunner:
         runners = [
-            self.lane_class(
-                sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync), self.inner
-            )
+            self.lane_class(sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync))
             for lane, channel in zip(lanes, channels, strict=True)
         ]
         return SyncRunner(sync, label, runners)

@@ -33,11 +33,12 @@ from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.rounds import Rounds
+from lightning_dopt.engine.sites import equal_in_site
 from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.zero_rates import ZeroRates
-from lightning_dopt.outer.ramp import inner_kind
-from lightning_dopt.outer.shaping import is_vocabulary
+from lightning_dopt.outer.roles import Role
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane
 
@@ -84,6 +85,8 @@ class Engine(EngineState):
         shards: The sharded parameters, if ``parameters`` are this rank's shards of them.
         pinned: Names of parameters that stay in their own memory between syncs, such as cuDNN's recurrent weights. Strides, and
             memory that parameters share with each other, are kept anyway.
+        roles: ``outer.roles_of(module)``, for ``slow_link``, which treats embeddings differently from other layers. Without it,
+            only matrices with 30,000 rows or more are recognized.
 
     Raises:
         ValueError: the plan does not suit the number of ranks, or selects nothing.
@@ -114,6 +117,7 @@ class Engine(EngineState):
         shards: Shards | None = None,
         *,
         pinned: Collection[str] = (),
+        roles: Mapping[str, Role] | None = None,
     ) -> None:
         plan.check(world.size)
         if world.links is not None:
@@ -134,13 +138,12 @@ class Engine(EngineState):
         state = optimizer_state or _no_state
         whole = shards.whole if shards is not None else self.parameters
         self.inner = InnerOptimizers(optimizers, whole)
-        self._vocabularies = {name for name, parameter in whole.items() if is_vocabulary(parameter.shape)}
+        self._sender = Sender.of(whole, optimizers, roles)
         norm = shards.norm if shards is not None else Context.norm
         context = Context(
             world.rank, world.size, self.flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, norm
         )
         self.buffers = FlatBuffers(buffers or {})
-        self._inner_kind = inner_kind(optimizers)
         self._given, self._defaults = plan, FORMAT
         self._setting = (context, sync_buffers, offload, f"{name}/" if name else "")
         self._assemble(plan)
@@ -165,7 +168,6 @@ class Engine(EngineState):
             offload,
             prefix,
             fits,
-            self._inner_kind,
         )
         self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
         self.positions = build.positions
@@ -186,7 +188,8 @@ class Engine(EngineState):
         self.masks = MaskedGradients(plan, self.parameters, world.size)
         self.masked = self.masks.names
         for lane in (lane for runner in self.runners for lane in runner.lanes):
-            lane.masked, lane.vocabularies = self.masked, self._vocabularies
+            lane.sender = lane.sync.sender(self._sender._replace(masked=self.masked))
+            lane.equal_in_site = equal_in_site(plan, lane.sync)
         self.fitter = self.fitter_class(build, self.masked) if fits else None
         self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -14,8 +14,9 @@ from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
+from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
-from lightning_dopt.outer.optimizers import Inner
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
 from lightning_dopt.slots import Lane
 from lightning_dopt.transport import is_plain
@@ -35,13 +36,12 @@ class LaneRunner:
         lr: The learning rate of a parameter by name, for memories in units of steps.
         storage: How anchor, outer optimizer and the codec's memory are kept.
         site: The ranks that divide the state of the outer optimizer among them, if any.
-        inner: The kind of the inner optimizers.
     """
 
-    masked: Collection[str] = ()
-    """Names of parameters with masked gradients: an isotropic change would move their masked elements."""
-    vocabularies: Collection[str] = ()
-    """Names of parameters with a row for each token. The shape of a shard would not tell."""
+    sender = Sender()
+    """The facts about this replica that the sync needs to shape its changes; the engine sets them."""
+    equal_in_site = False
+    """Whether the ranks of a site have equal changes, because they average their gradients in every step."""
 
     def __init__(
         self,
@@ -52,7 +52,6 @@ class LaneRunner:
         lr: Callable[[str], float] | None = None,
         storage: Storage = Storage(),  # noqa: B008
         site: World | None = None,
-        inner: Inner = "sgd",
     ) -> None:
         self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
         channel.stow(storage)
@@ -66,9 +65,6 @@ class LaneRunner:
         self.holds = False
         """Whether the weights were overwritten, so that no change is sent and no result merged until all ranks start again."""
         self.last_step = 0
-        self._inner = inner
-        fixed = inner != "sgd" and not channel.world.continues
-        self._replicas = channel.world.size // (sync.topology.site_size or 1) if fixed else 1
         self._lent = False  # whether the live tensors hold a message instead of weights
         self._at_rest = sync.apply == Blocking() or sync.apply == Blocking(order="cta")
         self.pull = sync.outer.pull if sync.outer is not None and sync.signal == "value" else 1.0
@@ -156,11 +152,8 @@ class LaneRunner:
         live, channel = self.lane.live, self.channel
         buffers: list[Tensor] = []
         message, sent = self._message(buffers), None
-        shaping = self.sync.shaping(self.optimizer, self._inner)
-        if shaping.by_tensor:
-            shaping.apply({field.name: field.of(message) for field in self.lane.fields}, self.masked, self.vocabularies)
-        if shaping.factor != 1.0:
-            message.mul_(shaping.factor)
+        if self.sync.shapes_changes:
+            self._shape(message)
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
         if self.copies_live:
@@ -187,6 +180,29 @@ class LaneRunner:
         flight.sent = sent
         flight.buffers += buffers
         self.flights.append(flight)
+
+    def _shape(self, message: Tensor) -> None:
+        """Shape the changes in a message. Ranks of a site that have equal changes divide the tensors among them."""
+        changes = {field.name: field.of(message) for field in self.lane.fields}
+        if not (self.equal_in_site and isinstance(self.channel, SiteChannel)):
+            self.sync.shape(changes, self.sender, self.optimizer)
+            return
+        # The channel begins with an exact mean inside the site, which puts the parts together at no further cost.
+        site = self.channel.inside
+        by_size = sorted(changes, key=lambda name: -changes[name].numel())
+        own = {name: changes.pop(name) for name in by_size[site.rank :: site.size]}
+        self.sync.shape(own, self.sender, self.optimizer)
+        for others in changes.values():
+            others.zero_()
+        message.mul_(site.size)
+
+    @property
+    def _replicas(self) -> int:
+        """The argument ``replicas`` of :meth:`Outer.begin_step`."""
+        world = self.channel.world
+        if self.sender.inner == "sgd" or world.continues:
+            return 1
+        return world.size // (self.sync.topology.site_size or 1)
 
     def _add_late(self, message: Tensor) -> None:
         """Add the change that was kept to a message, or keep both if the round has ended without this rank."""

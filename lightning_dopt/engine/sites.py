@@ -13,9 +13,9 @@ from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.flight import Buffers
 from lightning_dopt.engine.storage import Storage
-from lightning_dopt.plan import Sync
+from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import Field, Lane
-from lightning_dopt.topology import Complete
+from lightning_dopt.topology import Complete, Sites
 from lightning_dopt.transport import is_plain
 
 
@@ -31,6 +31,15 @@ def in_two_levels(sync: Sync, world: World) -> bool:
     size, topology = sync.topology.site_size, sync.topology
     plain = is_plain(sync.combine) and sync.transport == "auto" and world.links is None
     return topology.complete and size is not None and 1 < size < world.size and plain
+
+
+def equal_in_site(plan: Plan, sync: Sync) -> bool:
+    """Whether the ranks in each site of a sync have equal weights, because they average all gradients in every step."""
+    size = sync.topology.site_size
+    if size is None or plan.corrections:
+        return False
+    others = [other for other in plan if other.topology != sync.topology]
+    return others == [Sync(what="gradients", topology=Sites(size))]
 
 
 def share_of(lane: Lane, count: int) -> Lane:

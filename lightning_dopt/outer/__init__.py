@@ -1,6 +1,7 @@
 """Outer optimizers, which update the anchor with the result of a round."""
 
 from lightning_dopt.outer.adaptive import FedAdagrad, FedAdam, FedYogi
+from lightning_dopt.outer.bounded import BoundedNesterov
 from lightning_dopt.outer.isotropic import Isotropic
 from lightning_dopt.outer.optimizers import (
     SGD,
@@ -14,10 +15,12 @@ from lightning_dopt.outer.optimizers import (
     Outer,
 )
 from lightning_dopt.outer.ramp import ScaledNesterov
+from lightning_dopt.outer.roles import roles_of
 
 __all__ = [
     "SGD",
     "Adam",
+    "BoundedNesterov",
     "DelayedNesterov",
     "FedAdagrad",
     "FedAdam",
@@ -30,4 +33,5 @@ __all__ = [
     "Nesterov",
     "Outer",
     "ScaledNesterov",
+    "roles_of",
 ]

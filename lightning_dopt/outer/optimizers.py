@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import Literal
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor
@@ -15,10 +14,8 @@ from lightning_dopt._utils.identity import described
 from lightning_dopt._utils.part import Part
 from lightning_dopt.optim import delayed_nesterov
 from lightning_dopt.optim.stale_momentum import StaleMomentum
-from lightning_dopt.outer.shaping import Shaping
-
-Inner = Literal["sgd", "adam", "muon"]
-"""Kinds of inner optimizers: steps that follow the size of gradients, that are normalized, or that are orthogonalized."""
+from lightning_dopt.outer.inner import Inner as Inner
+from lightning_dopt.outer.shaping import Message, Sender, Shaping
 
 
 class Outer(Part, ABC):
@@ -56,6 +53,28 @@ class Outer(Part, ABC):
             signs: Whether only signs are sent.
         """
         return Shaping()
+
+    def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
+        """Change what a rank sends next, in place; by default as :meth:`shaping` says.
+
+        Args:
+            changes: ``anchor - live`` by name. The tensors of one message may come in several calls.
+            sender: From :meth:`sender`.
+            message: Describes the round.
+        """
+        shaping = self.shaping(message.optimizer, sender.inner, message.steps, message.signs)
+        if not message.isotropic:
+            shaping = shaping._replace(levelled=0.0)
+        shaping.shape(changes, sender)
+
+    def sender(self, found: Sender) -> Sender:
+        """Return the facts about a replica that :meth:`shape` is to get; by default those that were found."""
+        return found
+
+    @property
+    def shapes_changes(self) -> bool:
+        """Whether :meth:`shape` does anything of its own. Otherwise a message need not be taken apart into its tensors."""
+        return type(self).shape is not Outer.shape or type(self).shaping is not Outer.shaping
 
     def as_sgd(self) -> tuple[float, float, bool] | None:
         """Return learning rate, momentum and Nesterov flag if the steps are those of SGD, else ``None``; for stability checks."""

@@ -1,14 +1,16 @@
-"""The outer step of ``slow_link``: a momentum that ramps up, and changes that each sender scales to suit its inner optimizer."""
+"""The outer step that ``slow_link`` has in checkpoints of format 4. New runs have that of :mod:`.bounded`."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
-from lightning_dopt.outer.optimizers import Inner, Nesterov
+from lightning_dopt.outer.inner import Inner, inner_kind
+from lightning_dopt.outer.optimizers import Nesterov
 from lightning_dopt.outer.shaping import Shaping
+
+__all__ = ["ScaledNesterov", "inner_kind"]
 
 ROUNDS = 16
 """Length of the ramp."""
@@ -20,15 +22,6 @@ SIGNS = 1.3
 """Further factor for messages of one bit, which carry only a part of the change."""
 VOCABULARY = 1.7
 """With Adam, the gain of a vocabulary's matrix after the ramp, as a multiple of ``lr``: 1.2 for two replicas."""
-
-
-def inner_kind(optimizers: Sequence[Optimizer]) -> Inner:
-    """Return ``"muon"`` if an optimizer orthogonalizes its steps, ``"adam"`` if all normalize them otherwise, else ``"sgd"``."""
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    names = "".join(type(optimizer).__name__ for optimizer in optimizers).lower()
-    if "muon" in names or "dion" in names or any("ns_steps" in group or group.get("use_muon") for group in groups):
-        return "muon"
-    return "adam" if groups and all("betas" in group or "eps" in group for group in groups) else "sgd"
 
 
 class ScaledNesterov(Nesterov):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from torch import Size, Tensor
+from torch.optim import Optimizer
 
+from lightning_dopt.outer.inner import Inner, inner_kind
 from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.outer.roles import Role
 
 
 def is_vocabulary(shape: Size) -> bool:
@@ -15,8 +18,55 @@ def is_vocabulary(shape: Size) -> bool:
     return len(shape) == 2 and shape[0] >= 30_000
 
 
+class Sender(NamedTuple):
+    """The facts about a replica on which the treatment of its changes depends."""
+
+    inner: Inner = "sgd"
+    """The kind of its inner optimizers."""
+    shapes: Mapping[str, Size] = {}
+    """The shapes of the trained parameters: whole, also where this rank has only shards."""
+    roles: Mapping[str, Role] = {}
+    masked: Collection[str] = ()
+    """Names of parameters with masked gradients. Orthogonalizing would move their masked elements."""
+
+    @classmethod
+    def of(
+        cls, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer], roles: Mapping[str, Role] | None
+    ) -> Sender:
+        """Describe a replica. Without ``roles`` there is no module to ask, so heads and kernels are told by their shapes."""
+        shapes = {name: parameter.shape for name, parameter in parameters.items()}
+        if roles is None:
+            roles = {name: _role_by_shape(shape) for name, shape in shapes.items()}
+        return cls(inner_kind(optimizers), shapes, roles)
+
+    def role(self, name: str) -> Role:
+        """Return the role of a parameter."""
+        return self.roles.get(name, "other")
+
+
+def _role_by_shape(shape: Size) -> Role:
+    if is_vocabulary(shape):
+        return "head"
+    if len(shape) > 3:
+        return "kernel"
+    return "other"
+
+
+class Message(NamedTuple):
+    """The facts about a message on which the treatment of its changes depends."""
+
+    optimizer: Optimizer
+    """The outer optimizer that will take it."""
+    steps: int
+    """Optimizer steps of the round."""
+    signs: bool
+    """Whether only signs are sent."""
+    isotropic: bool
+    """Whether the sync asks for equal singular values."""
+
+
 class Shaping(NamedTuple):
-    """The treatment of one message."""
+    """A treatment of a message that needs only the shapes of its tensors."""
 
     factor: float = 1.0
     """Factor on all of it."""
@@ -25,10 +75,15 @@ class Shaping(NamedTuple):
     on_vocabulary: float = 1.0
     """Further factor on the tensors for which :func:`is_vocabulary` holds."""
 
-    @property
-    def by_tensor(self) -> bool:
-        """Whether :meth:`apply` has anything to do."""
-        return self.levelled != 0.0 or self.on_vocabulary != 1.0
+    def shape(self, changes: Mapping[str, Tensor], sender: Sender) -> None:
+        """Treat the changes of parameters, in place."""
+        vocabularies = [
+            name for name, change in changes.items() if is_vocabulary(sender.shapes.get(name, change.shape))
+        ]
+        self.apply(changes, sender.masked, vocabularies)
+        if self.factor != 1.0:
+            for change in changes.values():
+                change.mul_(self.factor)
 
     def apply(self, changes: Mapping[str, Tensor], masked: Collection[str], vocabularies: Collection[str]) -> None:
         """Do all but :attr:`factor` to the changes of parameters, in place. Those in ``masked`` are not levelled."""

@@ -10,7 +10,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt.apply import Blocking, Delay, Lerp, Merge, Rebase
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.ladder import BITS, codec_of
-from lightning_dopt.outer import Outer, ScaledNesterov
+from lightning_dopt.outer import BoundedNesterov, Outer
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
@@ -40,19 +40,20 @@ def slow_link(
     bits: int | None = None,
     codec: Codec | None = None,
     within: int = 1,
+    outer: BoundedNesterov | None = None,
     **earlier: Any,
 ) -> Plan:
-    """The first choice over a slow link: DDP's loss at DDP's learning rate, in rounds that fit the link by themselves.
+    """The first choice over a slow link: local updates at DDP's learning rate, in rounds that fit the link by themselves.
 
-    Ranks train alone. One fragment of the model after the other leaves as its change, with levelled singular values and in a few
-    bits, and training continues while it travels. :class:`~lightning_dopt.outer.ScaledNesterov` moves the anchor along the mean.
+    Ranks train alone. One fragment of the model after the other leaves as its change, orthogonalized and in a few
+    bits, and training continues while it travels. :class:`~lightning_dopt.outer.BoundedNesterov` moves the anchor along the mean.
     Each rank keeps the progress that it has made meanwhile.
 
     Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.ladder`). Any of ``sync_every``,
     ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them: the run then does not depend on times.
 
     The defaults are our best advice, and may improve. With ``outer_lr`` or ``outer_momentum`` (0.7 and 0.5 unless given) the
-    rule is that of :func:`streaming_diloco` with ``alpha=0.5``, and is pinned.
+    rule is that of :func:`streaming_diloco` with ``alpha=0.5``, and the rounds are fixed.
 
     Args:
         sync_every: Optimizer steps between two sends of one fragment, at least 1. Left out, it follows the link, or
@@ -66,6 +67,8 @@ def slow_link(
             decays: ``ErrorFeedback(DRIVE())`` diverged in a simulation with rounds of 16 steps.
         within: Consecutive ranks with fast links between them, such as the devices of one machine. They average gradients in
             every step, and only the rounds use the slow links. With 1 every rank is a separate replica.
+        outer: The rule, if not ``BoundedNesterov()``. It has the constants, and overrides for the roles of parameters and the
+            kind of the inner optimizer.
         **earlier: ``outer_lr`` and ``outer_momentum``.
 
     Raises:
@@ -93,11 +96,13 @@ def slow_link(
         raise ValueError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
     packing = codec_of(bits or 4) if codec is None else codec
     streaming = of_slow_link(**earlier)
-    outer: Outer | None = ScaledNesterov(round(0.7 * min(1.0, sync_every / Rounds.adaptive.value) ** 0.5, 2))
+    if outer is not None and streaming is not None:
+        raise ValueError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
+    rule: Outer | None = outer or BoundedNesterov()
     merge: Merge = Rebase()
     at_once = Blocking()
     if streaming is not None:
-        outer, merge = outer_optimizer("slow_link", *streaming), Lerp(0.5)
+        rule, merge = outer_optimizer("slow_link", *streaming), Lerp(0.5)
         at_once = Blocking(merge=merge)
     rounds = [
         Sync(
@@ -106,7 +111,7 @@ def slow_link(
             signal="delta",
             codec=packing,
             topology=Hierarchical(within, Complete()) if within > 1 else Complete(),
-            outer=outer,
+            outer=rule,
             apply=Delay(delay, merge) if delay else at_once,
             isotropic=streaming is None,
         )

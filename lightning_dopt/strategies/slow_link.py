@@ -6,17 +6,18 @@ from typing import Any
 
 from lightning_dopt import plans
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plans.slow_link import Rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites import SiteStrategy, hosted
 
-_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer_lr", "outer_momentum")
+_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer", "outer_lr", "outer_momentum")
 _ABSENT = None
 """Not a literal in the calls, which jsonargparse would take for the default, and write into every saved configuration."""
 
 
 class SlowLinkStrategy(ReplicaStrategy):
-    """The first choice over a slow link: DDP's loss at DDP's learning rate, in rounds that fit the link by themselves.
+    """The first choice over a slow link: local updates at DDP's learning rate, in rounds that fit the link by themselves.
 
     .. code-block:: python
 
@@ -39,6 +40,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         codec: Packs what is sent, instead of ``bits``.
         within: Consecutive ranks with fast links between them, such as the devices of one machine: they average gradients in
             every step, and only the rounds use the slow links. 1 makes every rank a replica of its own.
+        outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``; ``outer_lr`` and ``outer_momentum``, which select the rule
             of streaming DiLoCo.
 
@@ -67,6 +69,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         bits: int | None = None,
         codec: Codec | None = None,
         within: int = 1,
+        outer: BoundedNesterov | None = None,
         **options: Any,
     ) -> None:
         outer_lr = options.pop("outer_lr", _ABSENT)
@@ -78,6 +81,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             bits=bits,
             codec=codec,
             within=within,
+            outer=outer,
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )

@@ -16,7 +16,8 @@ from benchmarks.second_machine.jobs import Job
 from benchmarks.second_machine.runs import CLIP, model_of
 from lightning_dopt.engine.forecast.closed_form import settled
 from lightning_dopt.ladder import Rung
-from lightning_dopt.outer.ramp import inner_kind
+from lightning_dopt.outer import roles_of
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.strategies.sites.runtime import joining
 from lightning_dopt.strategies.sites.runtime.layout import Layout
 from lightning_dopt.strategies.sites.runtime.options import Options
@@ -101,7 +102,7 @@ class _Training:
     async def train(self, entry: joining.Entry) -> None:
         layout = Layout(self.plan, {name: p.shape for name, p in self.weights.items()})
         for fragment in layout.fragments:
-            fragment.inner = inner_kind([self.optimizer])
+            fragment.sender = Sender.of(self.weights, [self.optimizer], roles_of(self.model))
         site = Site(entry, layout, Tensors({name: p.data for name, p in self.weights.items()}), self.job.steps)
         await site.join()
         clock = asyncio.get_running_loop().time

@@ -16,6 +16,7 @@ from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, rank_zero_info
+from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import checks
@@ -324,4 +325,5 @@ def make_engine(
         sync_buffers=average_buffers,
         offload=offload,
         pinned=pinned_parameters(module),
+        roles=roles_of(module),
     )

@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.outer import FromOptimizer, GossipMomentum, Outer, ScaledNesterov
+from lightning_dopt.outer import BoundedNesterov, FromOptimizer, GossipMomentum, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan
 
 MODERATE = 0.5
@@ -58,7 +58,7 @@ def warn_of_few_rounds(plan: Plan, trainer: Any) -> None:
 
 def _momentum(outer: Outer) -> float:
     """Return the momentum that lengthens steps; 0 for Adam and its kin, which take a mean of past changes instead."""
-    if isinstance(outer, ScaledNesterov):  # its momentum is no option of slow_link, and ramps up
+    if isinstance(outer, BoundedNesterov | ScaledNesterov):  # their momentum ramps up
         return MODERATE
     if isinstance(outer, GossipMomentum):
         return outer.alpha

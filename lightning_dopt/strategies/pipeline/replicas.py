@@ -10,6 +10,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
 from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, Trainer
+from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import PlanDriver
@@ -81,6 +82,7 @@ def _make_engine(
         optimizer_state=index.state,
         optimizers=index.optimizers,
         pinned=pinned_parameters(module),
+        roles=roles_of(module),
     )
     if engine.passes == 2:
         raise ValueError(

@@ -19,7 +19,8 @@ from lightning_dopt._earlier import defaults
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
-from lightning_dopt.outer.ramp import inner_kind
+from lightning_dopt.outer import roles_of
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
@@ -116,18 +117,18 @@ class SiteRounds:
             ValueError: the address, the secret or the plan is wrong.
         """
 
-        async def enter() -> tuple[int, bool]:
+        async def enter() -> tuple[int, int | None]:
             store = self._store = open_store(url, store_options)
             self.entry = await joining.enter(store, options, self.plan, rank_zero_warn, say=rank_zero_info)
-            return self.entry.number, self.entry.began_earlier
+            return self.entry.number, self.entry.defaults
 
-        number, began_earlier = self._run(enter)
-        if began_earlier:
-            given, self.plan = self.plan, defaults.of_format(3, self.plan)
+        number, version = self._run(enter)
+        if version is not None:
+            given, self.plan = self.plan, defaults.of_format(version, self.plan)
             if self.leader.leads:
                 defaults.say_continues(self.plan, given)
         self.loaders = SiteLoaders(number, options.shares, options.folder)
-        return bool(began_earlier)
+        return bool(version == 3)
 
     def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None], ledger: Ledger) -> None:
         """Load the run's model, or start the run from the module's, and move the loop to the run's step.
@@ -159,9 +160,11 @@ class SiteRounds:
         self.writes = Writes(present[name] for name in tensors.parameters)
         if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
             self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
-        inner = inner_kind(loop.optimizers)
+        sender = Sender.of({name: present[name] for name in tensors.parameters}, loop.optimizers, roles_of(loop.module))
+        if self.masks is not None:
+            sender = sender._replace(masked=self.masks.names)
         for fragment in layout.fragments:
-            fragment.masked, fragment.inner = () if self.masks is None else self.masks.names, inner
+            fragment.sender = fragment.sync.sender(sender)
             fragment.device = present[next(iter(tensors.parameters))].device
         with self._copies.following():
             state = self._run(partial(self._join, saved, loop.step, more))

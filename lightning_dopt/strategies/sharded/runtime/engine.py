@@ -15,6 +15,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.inner import Shards
+from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatTensors
 
@@ -80,6 +81,7 @@ class ShardEngine(Engine):
             # Messages of their own: next to different shards, a codec would treat the copies within a node differently.
             chosen = [selected(sync, shards) for sync in plan]
             options["flat"] = FlatTensors(shards, [*chosen, *(options.get("gradient_groups") or ()), copies])
+        options.setdefault("roles", roles_of(module))
         super().__init__(plan, shards, world, sync_buffers=False, name=NAME, shards=Shards(self.whole, norm), **options)
         self._hidden: list[Tensor] | None = None
         self._shown: list[int] = []

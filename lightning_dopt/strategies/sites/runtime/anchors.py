@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.compress.memory import as_compressor
-from lightning_dopt.outer.shaping import Shaping, is_vocabulary
 from lightning_dopt.plan import Sync
 
 from . import pretrained, trees
@@ -124,36 +123,37 @@ class Anchor:
 
     def _changes(self, live: Tensor, sync: Sync, is_tail: bool, written: bool) -> Iterator[tuple[Piece, Tensor]]:
         """Yield each piece with what is sent of it. The last change of a run is averaged as it is, without shaping."""
-        shaping = Shaping(levelled=0.0)
-        if not (written or is_tail):  # the options of the optimizer stay in memory when its state is offloaded
-            shaping = sync.shaping(self._optimizer, self.fragment.inner)
-        shaped = self._shaped(live, shaping) if shaping.by_tensor else None
+        if sync.shapes_changes and not (written or is_tail):
+            shaped = self._shaped(live, sync)
+            for piece in self.fragment.pieces:
+                yield piece, next(shaped)  # zip would keep a piece in memory while the next is made
+            return
         for piece in self.fragment.pieces:
-            yield piece, _scaled(self.signal(piece, live, written) if shaped is None else next(shaped), shaping.factor)
+            yield piece, self.signal(piece, live, written)
 
-    def _shaped(self, live: Tensor, shaping: Shaping) -> Iterator[Tensor]:
-        """Yield the change piece by piece, shaped but for the common factor. Only one tensor at a time is held."""
+    def _shaped(self, live: Tensor, sync: Sync) -> Iterator[Tensor]:
+        """Yield the shaped change piece by piece. Only one tensor at a time is held."""
         fields, ready = iter(self.fragment.fields), live.new_empty(0)
         for piece in self.fragment.pieces:
             parts, missing = [ready], piece.stop - piece.start - len(ready)
             while missing > 0:
                 field = next(fields)
-                change = self._shape(field.name, field.of(self.values) - field.of(live), shaping)
+                change = self._shape(field.name, field.of(self.values) - field.of(live), sync)
                 parts.append(change.flatten())
                 missing -= field.numel
             cut = len(parts[-1]) + missing
             ready = parts[-1][cut:]
             yield torch.cat([*parts[:-1], parts[-1][:cut]])
 
-    def _shape(self, name: str, change: Tensor, shaping: Shaping) -> Tensor:
+    def _shape(self, name: str, change: Tensor, sync: Sync) -> Tensor:
         """Shape the change of a tensor on the training device, or on the host if that has no room."""
-        vocabularies = [name] if is_vocabulary(change.shape) else []
+        outer = self._optimizer  # its options stay in memory when its state is offloaded
         if self.fragment.device != change.device:
             with suppress(torch.cuda.OutOfMemoryError):
                 on_device = change.to(self.fragment.device)
-                shaping.apply({name: on_device}, self.fragment.masked, vocabularies)
+                sync.shape({name: on_device}, self.fragment.sender, outer)
                 return on_device.cpu()
-        shaping.apply({name: change}, self.fragment.masked, vocabularies)
+        sync.shape({name: change}, self.fragment.sender, outer)
         return change
 
     def forget(self) -> None:
@@ -238,10 +238,6 @@ class Anchor:
                 if name != "step" and isinstance(value, Tensor) and isinstance(others.get(name), Tensor):
                     _lerp(value, others[name], weight)
         self.optimizer.load_state_dict(larger)
-
-
-def _scaled(values: Tensor, factor: float) -> Tensor:
-    return values if factor == 1.0 else values.mul_(factor)
 
 
 def _lerp(values: Tensor, other: Tensor, weight: float) -> None:

@@ -368,7 +368,7 @@ class Closer:
             setting = layout.setting_after(parent)
             setting = fitting.choose(setting, layout.slots, present, record.step_seconds, reached, behind)
             record = replace(record, setting=setting)
-        replicas = 1 if layout.fragments[0].inner == "sgd" else closing.replicas(counted)
+        replicas = 1 if layout.fragments[0].sender.inner == "sgd" else closing.replicas(counted)
         return replace(record, samples=samples, replicas=replicas)
 
 

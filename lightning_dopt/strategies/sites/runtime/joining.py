@@ -65,8 +65,8 @@ class Entry:
     number: int
     token: str
     """The random part of its name in this start."""
-    began_earlier: bool = field(default=False, kw_only=True)
-    """Whether the run has the plan that the same call made in 0.1.0."""
+    defaults: int | None = field(default=None, kw_only=True)
+    """The format of checkpoints with the defaults that the run's plan has, if these are not the present ones."""
     format: int = field(default=FORMAT, kw_only=True)
     """The format of the run."""
     founder: str | None = field(default=None, kw_only=True)
@@ -134,9 +134,12 @@ async def enter(
         what = f"{_first_site(entry)} to create the run"
         run = await polled(client, lambda: open_run(client, options.secret), what, math.inf)
     entry.format = run["format"]
-    begun = as_begun(run["plan"], 3, plan)
-    entry.began_earlier = begun is not None and begun is not plan
-    if begun is None:
+    for version in (3, 4):  # the manifest does not say which release has written it
+        begun = as_begun(run["plan"], version, plan)
+        if begun is not None:
+            entry.defaults = None if begun is plan else version
+            break
+    else:
         place = difference(run["plan"], plan, "plan")
         raise ValueError(
             f"{store.url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -20,7 +20,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.ladder import FRAGMENTS, codec_of
-from lightning_dopt.outer.optimizers import Inner
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.schedules import Every
 from lightning_dopt.slots import Field, middle
@@ -151,10 +151,8 @@ class Fragment:
         self.sync, self.dtype, self.seed = sync, dtype, seed
         self.buffers = sync.what.slot == "buffers"
         self.merge = sync.apply.merge
-        self.masked: Collection[str] = ()
-        """Names of parameters with masked gradients, which an isotropic change would move."""
-        self.inner: Inner = "sgd"
-        """The kind of this site's inner optimizers."""
+        self.sender = Sender()
+        """The facts about this site that the sync needs to shape its changes."""
         self.device = torch.device("cpu")
         """The device on which this site trains. Changes are shaped there, which is most of the arithmetic of a round."""
         self.slot: int | None = None
@@ -331,7 +329,7 @@ class Layout:
             return self
         layout = Layout(*self._arguments, wide, fitted)
         for fragment in layout.fragments:
-            fragment.masked, fragment.inner = self.fragments[0].masked, self.fragments[0].inner
+            fragment.sender = self.fragments[0].sender
             fragment.device = self.fragments[0].device
         return layout
 

@@ -1,0 +1,191 @@
+"""The rule of ``slow_link``: what each replica does to its change, and how the mean of these moves the shared model.
+
+In each round, for each tensor::
+
+    change   = shared - own weights                       on each replica
+    message  = gain * (1 - momentum) * orthogonalized(change)
+    velocity = momentum * velocity + mean(messages)       the same on all replicas
+    shared  -= mean(messages) + momentum * velocity
+
+So a change that repeats in every round moves the shared model by *gain* times itself. A gain of 1 is plain averaging.
+All that depends on a replica's optimizer, on norms or on matrix products happens before the message leaves.
+The shared model therefore stays equal on different hardware.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass
+from typing import get_args
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt.outer.inner import Inner
+from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.outer.optimizers import Nesterov
+from lightning_dopt.outer.roles import Role
+from lightning_dopt.outer.shaping import Message, Sender
+from lightning_dopt.what import matches
+
+
+@dataclass(eq=False, repr=False)
+class BoundedNesterov(Nesterov):
+    """Nesterov momentum that amplifies small changes, and only averages large ones: the outer step of ``slow_link``.
+
+    Args:
+        lr: Outer learning rate after the ramp, for rounds of ``round_steps`` steps.
+        momentum: Outer momentum after the ramp, for two replicas, in (0, 1).
+        bound: The largest norm, as the root mean square over a tensor's rows, up to which a change is amplified. A row of a
+            newly initialized layer has a norm of about 1. ``None`` amplifies changes of any size.
+        table_gain: The largest gain of tables and heads after the ramp. Most of their rows are in no batch, and a large gain
+            amplifies noise in the rare ones.
+        ramp: Rounds in which the momentum rises from 0. An empty momentum would slow down a short run.
+        first_gain: With Adam, the gain at the beginning of the ramp. Other optimizers begin at 1.
+        first_share: The share of a change that is orthogonalized at the beginning of the ramp. It rises to 1.
+        round_steps: The learning rate grows with the square root of a round's length, and is ``lr`` at this length.
+        long_factor: With Adam, the limit of that growth. With other optimizers it is 1.
+        sign_factor: With Adam, a factor on the learning rate for messages of one bit, which carry only a part of the change.
+        muon_factor: With Muon, a factor on the learning rate. Its steps are orthogonal already, and lose little in a mean.
+        most_replicas: With Adam and Muon, all gains grow with the square root of the number of replicas, from 2 up to this.
+        inner: The kind of the inner optimizer: ``"sgd"``, ``"adam"`` or ``"muon"``. ``None`` takes it from the optimizer.
+        roles: Overrides the roles that parameters have by their modules. Maps patterns of names, such as ``"*.items"``, to
+            ``"table"``, ``"head"``, ``"kernel"`` or ``"other"``. The last pattern that matches counts.
+
+    Raises:
+        ValueError: an option out of range.
+    """
+
+    lr: float = 0.7
+    momentum: float = 0.7
+    _: KW_ONLY
+    bound: float | None = 0.2
+    table_gain: float = 1.2
+    ramp: int = 16
+    first_gain: float = 1.7
+    first_share: float = 0.5
+    round_steps: int = 8
+    long_factor: float = 1.3
+    sign_factor: float = 1.3
+    muon_factor: float = 0.5
+    most_replicas: int = 8
+    inner: Inner | None = None
+    roles: dict[str, Role] | None = None
+
+    # ------------------------------------------------------------------ on each replica
+
+    def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
+        """Turn changes into a message; see :meth:`Outer.shape`."""
+        progress = self._progress(_rounds(message.optimizer) + 1)
+        if message.isotropic and sender.inner != "muon":
+            self._orthogonalize(changes, sender, share=_between(self.first_share, 1.0, progress))
+
+        momentum = self.momentum * progress
+        first_gain = self.first_gain if sender.inner == "adam" else 1.0
+        full_gain = _between(first_gain, self._learning_rate(sender.inner, message), progress) / (1.0 - momentum)
+        table_gain = min(full_gain, _between(first_gain, self.table_gain, progress))
+
+        for name, change in changes.items():
+            role = sender.role(name)
+            gain = table_gain if role in ("table", "head") else full_gain
+            # The outer optimizer multiplies by lr again.
+            change.mul_(self._bounded(gain, change, role) * ((1.0 - momentum) / self.lr))
+
+    def _orthogonalize(self, changes: Mapping[str, Tensor], sender: Sender, share: float) -> None:
+        """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""
+        layers, heads = [], []
+        for name, change in changes.items():
+            if name in sender.masked or sender.role(name) == "table":
+                continue
+            if sender.role(name) == "head":
+                heads.append(change)
+            else:
+                layers.append(change)
+        make_isotropic(layers, share)
+        # The rows of absent tokens all move one way. If the norm were kept, the size of that would go to every other direction.
+        make_isotropic(heads, share, project=True)
+
+    def _learning_rate(self, inner: Inner, message: Message) -> float:
+        """Return the outer learning rate after the ramp."""
+        for_length = math.sqrt(message.steps / self.round_steps)
+        if inner == "sgd":
+            return self.lr * min(for_length, 1.0)
+        if inner == "muon":
+            return self.lr * min(for_length, 1.0) * self.muon_factor
+        for_bits = self.sign_factor if message.signs else 1.0
+        return self.lr * min(for_length, self.long_factor) * for_bits
+
+    def _bounded(self, gain: float, change: Tensor, role: Role) -> Tensor | float:
+        """Lower a gain until the amplified change is within the bound, but not below plain averaging.
+
+        A change that rewrites much of a layer in one round says little about the loss beyond its end.
+        """
+        if self.bound is None or gain <= 1.0 or change.numel() == 0:
+            return gain
+        row_norm = torch.linalg.vector_norm(change) / math.sqrt(_rows(change, role))
+        return (self.bound / row_norm).clamp(1.0, gain)  # a tensor, so that the host does not wait for a GPU
+
+    # ------------------------------------------------------------------ the same on all replicas
+
+    def begin_step(self, optimizer: Optimizer, replicas: int) -> None:
+        """Set the momentum of a round; see :meth:`Outer.begin_step`."""
+        # Adam divides by the noise of one replica, so the mean of n changes is about sqrt(n) times shorter than DDP's step.
+        growth = math.sqrt(min(max(replicas, 2), self.most_replicas) / 2)
+        momentum = 1.0 - (1.0 - self.momentum) / growth
+        rounds = _rounds(optimizer) + 1
+        for group in optimizer.param_groups:
+            group["rounds"] = rounds
+            group["momentum"] = momentum * self._progress(rounds)
+
+    def _progress(self, rounds: int) -> float:
+        return min(1.0, rounds / self.ramp)
+
+    # ------------------------------------------------------------------ options
+
+    def sender(self, found: Sender) -> Sender:
+        """Apply ``inner`` and ``roles`` to what was read from the optimizer and the module; see :meth:`Outer.sender`."""
+        roles = dict(found.roles)
+        for pattern, role in (self.roles or {}).items():
+            names = [name for name in found.shapes if matches(name, pattern)]
+            if not names:  # no error, since another stage of a pipeline may have it
+                warnings.warn(f"BoundedNesterov(roles=...): {pattern!r} matches no trained parameter", stacklevel=1)
+            roles.update(dict.fromkeys(names, role))
+        return found._replace(inner=self.inner or found.inner, roles=roles)
+
+    def __post_init__(self) -> None:
+        super().__init__(self.lr, self.momentum)
+        owner = type(self).__name__
+        for name in ("table_gain", "first_gain", "long_factor", "sign_factor", "muon_factor"):
+            check_float(owner, name, getattr(self, name), 0.0, open_low=True)
+        check_float(owner, "first_share", self.first_share, 0.0, 1.0)
+        check_int(owner, "ramp", self.ramp, 1)
+        check_int(owner, "round_steps", self.round_steps, 1)
+        check_int(owner, "most_replicas", self.most_replicas, 2)
+        if self.bound is not None:
+            check_float(owner, "bound", self.bound, 0.0, open_low=True)
+        if self.inner is not None:
+            check_choice(owner, "inner", self.inner, get_args(Inner))
+        for role in (self.roles or {}).values():
+            check_choice(owner, "roles", role, get_args(Role))
+
+
+def _rounds(optimizer: Optimizer) -> int:
+    """Return the number of outer steps so far. It is an option of the optimizer, so it is saved and reset with it."""
+    return int(optimizer.param_groups[0].get("rounds", 0))
+
+
+def _rows(change: Tensor, role: Role) -> int:
+    """Return the number of outputs that a tensor computes: channels of a kernel, rows of matrices, elements of a vector."""
+    if role == "kernel":
+        return len(change)
+    if change.dim() < 2:
+        return change.numel()
+    return change.shape[:-1].numel()
+
+
+def _between(first: float, last: float, progress: float) -> float:
+    return first + (last - first) * progress
