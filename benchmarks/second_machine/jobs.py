@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.second_machine import other_models
 from recipes.llm import ByteGPT, TextFolder, architecture
 
 Batch = tuple[Tensor, Tensor]
@@ -68,9 +69,11 @@ class Job:
         return torch.cat(epochs)[:needed].view(self.steps, -1)
 
     def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the mean cross entropy of a batch."""
+        """Return the mean cross entropy of a batch, or the mean squared error if the targets are floats."""
         with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
             logits = model(inputs)
+        if targets.is_floating_point():
+            return functional.mse_loss(logits, targets)
         return functional.cross_entropy(logits.float().flatten(0, -2), targets.flatten())
 
     def training_loss(self, model: nn.Module, samples: Tensor) -> Tensor:
@@ -153,6 +156,12 @@ def _cifar() -> tuple[Batch, Batch]:
     return part("train"), part("test")
 
 
+@functools.cache
+def _noisy_cifar() -> tuple[Batch, Batch]:
+    (images, _), _ = _cifar()
+    return other_models.with_noise(images[:4000])
+
+
 class _Logits(nn.Module):
     """A model of ``transformers`` as a function of tokens."""
 
@@ -223,4 +232,7 @@ JOBS = {
     "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
     "muon": Job("the smaller GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),
+    "ratings": Job("a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2),
+    "regression": Job("an MLP regression", other_models.mlp, other_models.table, 32, 800, 2e-2, seeds=3),
+    "denoiser": Job("a convolutional denoiser", other_models.denoiser, _noisy_cifar, 4, 400, 1.6e-2),
 }

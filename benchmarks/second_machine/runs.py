@@ -20,6 +20,7 @@ import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
 from lightning_dopt.engine.forecast.closed_form import settled
 from lightning_dopt.ladder import FRAGMENTS, Rung
+from lightning_dopt.outer import BoundedNesterov, roles_of
 from lightning_dopt.simulate import Replica
 
 T = TypeVar("T")
@@ -66,7 +67,7 @@ def apart(function: Callable[..., T], *arguments: Any) -> T:
 def train(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung) -> float:
     """Return the final validation loss. ``method`` is ``"ddp"``, which on one rank is plain training, or ``"slow_link"``."""
     if ranks > 2:
-        return _simulated(job, method, ranks, rate, seed, rung)
+        return simulated(job, method, ranks, rate, seed, rung)
     strategy: Any = "auto" if ranks == 1 else DDPStrategy(start_method="fork")
     if method == "slow_link":
         strategy = dopt.SlowLinkStrategy(**rung.options, start_method="fork")
@@ -85,10 +86,12 @@ def train(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung)
     return job.validation_loss(module.model)
 
 
-def _simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung) -> float:
+def simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung, **constants: Any) -> float:
+    """Return the final validation loss of simulated ranks, with other ``constants`` of the rule if any are given."""
     model = model_of(job, seed)
     samples = [job.indices(rank, ranks, seed) for rank in range(ranks)]
-    plan = dopt.plans.slow_link(**rung.options)
+    rule = BoundedNesterov(**{"roles": roles_of(model)} | constants)  # a simulation has no module to ask
+    plan = dopt.plans.slow_link(**rung.options, outer=rule)
     if method == "ddp":  # the mean gradient is that of all batches in one
         samples, plan = [torch.cat(samples, 1)], dopt.Plan()
 

@@ -1,0 +1,83 @@
+"""Small models and data that are neither transformers nor image classifiers."""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+Batch = tuple[Tensor, Tensor]
+USERS, ITEMS = 3000, 1500
+
+
+def _split(inputs: Tensor, targets: Tensor, held_out: int) -> tuple[Batch, Batch]:
+    return (inputs[held_out:], targets[held_out:]), (inputs[:held_out], targets[:held_out])
+
+
+def _long_tail(size: int, count: int, generator: torch.Generator) -> Tensor:
+    """Draw indices below ``size``, the first ones far more often than the last."""
+    return torch.multinomial(1 / (10.0 + torch.arange(size)), count, replacement=True, generator=generator)
+
+
+@functools.cache
+def ratings() -> tuple[Batch, Batch]:
+    """Pairs of a user and an item, with a noisy rating from a matrix of rank 4."""
+    generator = torch.Generator().manual_seed(0)
+    tastes = torch.randn(USERS, 4, generator=generator)
+    traits = torch.randn(ITEMS, 4, generator=generator)
+    users = _long_tail(USERS, 300_000, generator)
+    items = _long_tail(ITEMS, 300_000, generator)
+    stars = torch.normal(torch.linalg.vecdot(tastes[users], traits[items]) / 2, 0.3, generator=generator)
+    return _split(torch.stack([users, items], 1), stars, 20_000)
+
+
+class Recommender(nn.Module):
+    """A matrix factorization."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.users = nn.Embedding.from_pretrained(0.1 * torch.randn(USERS, 16), freeze=False)
+        self.items = nn.Embedding.from_pretrained(0.1 * torch.randn(ITEMS, 16), freeze=False)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        return torch.linalg.vecdot(self.users(pairs[:, 0]), self.items(pairs[:, 1]))
+
+
+@functools.cache
+def table() -> tuple[Batch, Batch]:
+    """Twenty columns of unequal scales. The target is a noisy nonlinear function of eight."""
+    generator = torch.Generator().manual_seed(0)
+    columns = torch.randn(20, 60_000, generator=generator)
+    exact = columns[:2].prod(0) + 2 * columns[2].sin() + columns[3:8].sum(0).abs() / 2
+    targets = torch.normal(exact, 0.1, generator=generator)
+    return _split(columns.T * torch.logspace(-0.5, 0.5, 20), targets, 5000)
+
+
+def mlp() -> nn.Module:
+    """Two hidden layers, and one number as the output."""
+    hidden = [nn.Linear(20, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU()]
+    return nn.Sequential(*hidden, nn.Linear(128, 1), nn.Flatten(0))
+
+
+def with_noise(images: Tensor) -> tuple[Batch, Batch]:
+    """Images at half their size, mixed with the noise that is to be predicted. A fourth channel has its level."""
+    generator = torch.Generator().manual_seed(0)
+    small = functional.avg_pool2d(images, 2) / 2
+    noise = torch.randn(small.shape, generator=generator)
+    angle = torch.empty(len(small), 1, 1, 1).uniform_(0.1, 1.5, generator=generator)
+    mixed = angle.cos() * small + angle.sin() * noise
+    return _split(torch.cat([mixed, angle.expand_as(small[:, :1])], 1), noise, 500)
+
+
+class _Residual(nn.Sequential):
+    def forward(self, features: Tensor) -> Tensor:
+        return features + super().forward(features)
+
+
+def denoiser() -> nn.Module:
+    """Three residual blocks of convolutions."""
+    convolution = functools.partial(nn.Conv2d, kernel_size=3, padding="same")
+    blocks = [_Residual(nn.GroupNorm(4, 24), nn.SiLU(), convolution(24, 24, dilation=gap)) for gap in (1, 2, 1)]
+    return nn.Sequential(convolution(4, 24), *blocks, convolution(24, 3))
