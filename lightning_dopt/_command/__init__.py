@@ -35,7 +35,8 @@ train on any machines, through one encrypted port or a bucket
   dopt join INVITATION -- COMMAND ...          train on another machine, from the start or at any later time
   dopt join URL -- COMMAND ...                 the same through s3://bucket/run, gs://..., az://... or /folder
   dopt fit -c RECIPE --trainer.strategy URL    start or join the run at such an address, without restarts
-  dopt status RUN                              its step and machines; RUN is a machine's --dir, the invitation or the URL
+  dopt watch RUN                               a live page of all machines; RUN is a --dir, the invitation, the URL or runs/NAME
+  dopt status RUN [--json]                     the same as text
   dopt stop RUN                                end it after the next round
   dopt export RUN FOLDER                       its model
 
@@ -76,6 +77,7 @@ COMMANDS = (
     "export",
     "chat",
     "status",
+    "watch",
     "stop",
     "host",
     "join",
@@ -137,6 +139,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
             recipes.run(words[2:])
         elif text is None:
+            if words[0] in LIGHTNING:
+                from . import typos
+
+                typos.before_imports(words)
             from lightning_dopt.cli import run
 
             run(arguments)

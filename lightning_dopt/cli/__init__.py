@@ -19,6 +19,7 @@ from lightning_dopt.cli.topology import show_topology
 from lightning_dopt.cli.training import DoptCLI, train
 from lightning_dopt.cli.tune import tune
 from lightning_dopt.cli.values import check_words
+from lightning_dopt.cli.watch import watch
 from lightning_dopt.cli.workers import workers_command
 from lightning_dopt_command import LIGHTNING, BadInputError, main, recipe_imports
 
@@ -34,6 +35,7 @@ _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "simulate": simulate,
     "topology": show_topology,
     "tune": tune,
+    "watch": watch,
 }
 
 
