@@ -59,6 +59,10 @@ class Courier:
             time.sleep(0.05)
             self._fetch()
         self._pass_on(self.reading)
+        if self._store is not None:
+            with contextlib.suppress(RuntimeError):
+                for node in self._fetched:  # a further fit of these processes would take them for its own
+                    self._store.delete_key(_key(node))
 
     def _pass_on(self, reading: readings.Reading) -> None:
         if self._node:

@@ -40,6 +40,8 @@ class RunStatus(Callback):
     ``dopt fit`` adds this callback. A hosted run and one at a bucket need none, since their machines report to the store.
     """
 
+    _last: readings.Reading | None = None
+
     def __init__(self) -> None:
         self.run = secrets.token_hex(4)
         """A random word for the run, which it keeps when it is resumed."""
@@ -86,6 +88,7 @@ class RunStatus(Callback):
         self._update(trainer)
         courier, self._courier = self._courier, None
         if courier is not None:
+            self._last = courier.reading
             is_early = trainer.should_stop and trainer.global_step != last_step(trainer)
             courier.end(readings.STOPPED if is_early else readings.FINISHED, has_failed=False)
 
@@ -174,6 +177,11 @@ class RunStatus(Callback):
             return None
         seconds = bits * median(sample.travel for sample in fitter.ladder.recent)
         return 8e-6 * (payload - payload_before) / (fitter.turns - turns_before) / seconds
+
+
+def last_reading(trainer: Any) -> readings.Reading | None:
+    """Return the reading with which this machine has ended a fit with fixed ranks."""
+    return next((each._last for each in trainer.callbacks if isinstance(each, RunStatus)), None)
 
 
 def _with_validation(reading: readings.Reading, trainer: Any) -> readings.Reading:

@@ -14,11 +14,13 @@ from typing import Any
 from lightning_dopt._utils.patch import patch
 from lightning_dopt._utils.units import as_clock
 from lightning_dopt.callbacks import RestartPoints
-from lightning_dopt.callbacks.run_state import Traffic, last_step, seconds_allowed
+from lightning_dopt.callbacks.run_state import Traffic, last_step, rounds_of, seconds_allowed
+from lightning_dopt.callbacks.run_status import last_reading
 from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
 from lightning_dopt.strategies.resume.rank_files import mark_unfinished
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, hosted
+from lightning_dopt_command import overview
 
 _SECRET = re.compile(r"secret|password|(access|account|api|sas)_key|[._]token\b|://[^/\s]*@", re.IGNORECASE)
 """A command line with such a word is not repeated in a log."""
@@ -53,6 +55,7 @@ class Outcome(Callback):
         """Note the checkpoints of all callbacks from now on; no hook is told their paths."""
         self._first_step = trainer.global_step
         self._traffic = Traffic(trainer)
+        self._rounds = rounds_of(trainer)
         if trainer.global_step and trainer.ckpt_path:
             self._saved = _Saved(str(trainer.ckpt_path), trainer.global_step)
         elif self._wants_last and not trainer.global_step and _url(trainer) is None:
@@ -114,11 +117,24 @@ class Outcome(Callback):
             return
         sent = self._traffic.summary(trainer) if self._first_step is not None else ""
         rows = self._validation(trainer) | {"sent": sent}
+        if sent:
+            rows["link"] = self._link(trainer)
         rows |= {"checkpoint": self._checkpoint(trainer), **next_steps}
         width = max(map(len, rows)) + 2
         lines = [head, *(f"  {name:<{width}}{text}" for name, text in rows.items() if text)]
         with contextlib.suppress(OSError):  # a closed terminal must not change the exit status
             print("\n".join(lines) + "\n", end="", flush=True)
+
+    def _link(self, trainer: Any) -> str:
+        reading = last_reading(trainer)
+        if self._rounds is not None and self._rounds.reporter is not None:
+            reading = self._rounds.reporter.last
+        if reading is None or reading.mbit is None:
+            return ""
+        text = overview.wording.link_speed(reading.mbit)
+        if reading.round_trip is not None:
+            text += f", round trip {overview.wording.milliseconds(reading.round_trip)}"
+        return text
 
     def _validation(self, trainer: Any) -> dict[str, str]:
         last = self._log.validation

@@ -19,7 +19,7 @@ def report(arguments: Sequence[str]) -> str:
     given = _parser().parse_args(list(arguments))
     link = Link(given.mbit, given.ms) if given.mbit or given.ms else None
     options = Options(link, given.train, given.val, given.parameters, given.n)
-    stored = [address for address in given.runs if overview.sources.is_stored(address)]
+    stored = [address for address in given.runs if _is_store(address)]
     folders = [address for address in given.runs if address not in stored]
     try:
         glances = [asyncio.run(_read(overview.sources.Stored(address))) for address in stored]
@@ -38,6 +38,11 @@ def report(arguments: Sequence[str]) -> str:
     file = Path(given.output)
     file.write_text(page(found, link, glance=glance), encoding="utf-8")
     return f"{file}: {', '.join(run.name for run in found)}"
+
+
+def _is_store(address: str) -> bool:
+    """Logs come first, also within the folder of a store."""
+    return overview.sources.is_stored(address) and not overview.sources.Logs(address).has_metrics
 
 
 async def _read(source: overview.sources.Stored) -> overview.Overview:

@@ -169,7 +169,7 @@ def test_the_bytes_of_both_machines_are_those_on_the_link(tmp_path, monkeypatch)
         programs.train("rented", job)
         until((tmp_path / "rented/trains").exists)
         wire = asyncio.run(train())
-        programs.finish("home")
+        assert re.search(r"link +\S+ Mbit/s, round trip \S+ ms", programs.finish("home"))
         said = programs.finish("rented")
         sent = {each["name"]: each["sent_bytes"] for each in programs.status("server/dopt_run")["machines"]}
     # The rest are headers, and the last message, which may be fetched after the host has counted.

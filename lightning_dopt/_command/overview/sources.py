@@ -38,7 +38,14 @@ class Logs:
 
     def find(self, name: str) -> list[Path]:
         """Return the files with a name."""
+        if not os.path.isdir(self.folder):
+            return []
         return [file for depth in range(_DEPTH) for file in self.folder.glob("*/" * depth + name)]
+
+    @property
+    def has_metrics(self) -> bool:
+        """Whether a logger of Lightning has written into the folder."""
+        return bool(self.find("metrics.csv") or self.find("events.out.tfevents.*"))
 
     async def read(self) -> Overview:
         """Return the present overview, as :meth:`Stored.read` does."""
@@ -119,7 +126,8 @@ def is_stored(address: str) -> bool:
     """Return whether a user means a hosted run, a bucket or a shared folder."""
     if "://" in address or places.is_hosted(address):
         return True
-    return os.path.isfile(os.path.join(os.path.expanduser(address), log.RUN))
+    folder = Path(address).expanduser()
+    return os.path.isfile(folder / log.RUN) and os.path.isdir(folder / "sites")  # other tools write a run.json too
 
 
 def source_of(address: str, options: Mapping[str, Any] | None = None) -> Logs | Stored:
@@ -133,10 +141,10 @@ def source_of(address: str, options: Mapping[str, Any] | None = None) -> Logs | 
     logs = Logs(address)
     if logs.find(readings.FILE):
         return logs
-    if logs.find("metrics.csv") or logs.find("events.out.tfevents.*"):
+    if logs.has_metrics:
         raise ValueError(
             f"{address}: has logs, which `dopt report` reads, but no {readings.FILE}; "
-            "train with `dopt fit`, or add the callback lightning_dopt.callbacks.RunStatus"
+            "give the --dir of a hosted run, train with `dopt fit`, or add the callback lightning_dopt.callbacks.RunStatus"
         )
     return Stored(address, options)
 

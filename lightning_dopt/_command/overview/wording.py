@@ -67,12 +67,22 @@ def cells(machine: Machine) -> dict[str, str]:
         "device": machine.device,
         "samples/s": _known(machine.samples_per_second, lambda rate: _units.number(rate, 3)),
         "share": _known(machine.share, "{:.0%}".format),
-        "upload": _known(machine.mbit, lambda mbit: f"{_units.number(mbit, 2)} Mbit/s"),
-        "round trip": _known(machine.round_trip_seconds, lambda seconds: f"{_units.number(1e3 * seconds, 2)} ms"),
+        "link": _known(machine.mbit, link_speed),
+        "round trip": _known(machine.round_trip_seconds, milliseconds),
         "waiting": _known(machine.waiting, "{:.0%}".format),
         "sent": _known(machine.sent_bytes, _bytes),
         "last heard": f"{_units.as_clock(machine.heard_seconds_ago)} ago",
     }
+
+
+def link_speed(mbit: float) -> str:
+    """Format the speed that messages have reached. The link may be faster."""
+    return f"{_units.number(mbit, 2)}+ Mbit/s"
+
+
+def milliseconds(seconds: float) -> str:
+    """Format a round trip."""
+    return f"{_units.number(1e3 * seconds, 2)} ms"
 
 
 def happened(event: Event) -> str:

@@ -45,6 +45,8 @@ class Reporter:
         gradient_bytes: The size of all gradients, which DDP would average in each step.
     """
 
+    last: readings.Reading | None = None
+    """The newest reading."""
     _writing: asyncio.Future[None]
 
     def __init__(self, site: Site, devices: str, gradient_bytes: int) -> None:
@@ -80,6 +82,7 @@ class Reporter:
         machines = {site.member.number} | {offer.number for offer in site.head.offers}
         ddp_sent = (site.step - before.step) * all_reduce_bytes(self._gradient_bytes, len(machines))
         dropped = site.standing.dropped / site.layout.rounds_per_period  # each fragment counts the samples again
+        dropped += site.standing.dropped_alone
         self.counts = replace(
             before,
             step=site.step,
@@ -109,7 +112,7 @@ class Reporter:
         """Write the last reading, unless the store is away."""
         self._writing.cancel()
         self._take(state)
-        if not self._site.pace.is_alone:
+        if not self._site.client.is_cut_off:
             await self._write()
 
     async def _keep_writing(self) -> None:
@@ -134,12 +137,19 @@ class Reporter:
         if site.layout.fitted:
             now["bits"] = site.layout.setting_after(site.head).bits
         if self._store.served() is None:  # the host reaches its store without a link
-            now["mbit"] = site.pace.upload_rate * 8e-6 or None
+            now["mbit"] = self._link_speed()
             now["round_trip"] = min([seconds for seconds, _ in self._pings] or site.pace.requests, default=None)
-        self._kept[next(self._numbers)] = replace(
+        self.last = self._kept[next(self._numbers)] = replace(
             counts or self.counts, time=time.time(), every=self._every, state=state, **now
         )
         readings.thin(self._kept)
+
+    def _link_speed(self) -> float | None:
+        """Return the Mbit/s of the best recent upload. It is a lower bound, since the store also takes time."""
+        round_trip = min((seconds for seconds, _ in self._pings), default=0.0)
+        # If an upload is little more than a round trip, the difference is noise.
+        rates = [8e-6 * nbytes / max(seconds - round_trip, seconds / 4) for nbytes, seconds in self._site.pace.uploads]
+        return max(rates, default=None)
 
     async def _write(self) -> None:
         """Make the store hold the kept readings. What fails is tried again with the next one, as after an outage."""

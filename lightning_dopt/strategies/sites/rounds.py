@@ -71,7 +71,7 @@ class SiteRounds:
     site: Site
     """The protocol of this site; on rank 0 only."""
     reporter: Reporter | None = None
-    """On rank 0 only, once the site has joined."""
+    """On rank 0 only, once the site has joined with something to train."""
     loaders: SiteLoaders
     tensors: SiteTensors
     writes: Writes
@@ -183,7 +183,7 @@ class SiteRounds:
         if owner != number or (began and not saved):
             reseed(number, began)
         self._follow(state)
-        if leader.background is not None:
+        if leader.background is not None and not self.site.ended:
             trained = [present[name] for name in tensors.parameters]
             devices = devices_in_words(trained[0].device, dist.get_world_size())
             self.reporter = Reporter(self.site, devices, sum(each.numel() * each.element_size() for each in trained))

@@ -46,6 +46,8 @@ class Pace:
         self.member, self.client = history.member, history.client
         self.upload_rate = 0.0
         """Bytes per second of this site's last upload."""
+        self.uploads: deque[tuple[int, float]] = deque(maxlen=16)
+        """Bytes and seconds of its last uploads."""
         self.offered = -1
         """The step of this site's last offer that is in the store."""
         self.requests: deque[float] = deque(maxlen=3)

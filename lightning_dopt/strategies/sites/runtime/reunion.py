@@ -145,5 +145,6 @@ class Reunion:
 
     def _say_dropped(self, reason: str) -> None:
         if reason and self.alone.apart.samples > 0.0:
+            self.sender.standing.dropped_alone += self.alone.apart.samples
             steps = self.step() - self.alone.apart.step
             self.client.warn(f"is back, and takes the run's model; its {steps:,} steps alone are dropped: {reason}")

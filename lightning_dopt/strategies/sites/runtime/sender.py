@@ -170,7 +170,10 @@ class Sender:
         began = now()
         await each(upload, keys, min(snapshots.UPLOADS, len(pieces)))  # before the offer, which says that they exist
         if pieces:
-            self.pace.upload_rate = sum(map(len, pieces.values())) / max(now() - began, 1e-6)
+            nbytes = sum(map(len, pieces.values()))
+            seconds = max(now() - began, 1e-6)
+            self.pace.upload_rate = nbytes / seconds
+            self.pace.uploads.append((nbytes, seconds))
         content = to_json(replace(offer, upload=self.pace.upload_rate).plain())
         await asyncio.gather(write_offer(content), check())
         pieces.clear()

@@ -28,6 +28,8 @@ class Standing:
         """Offers that were counted, those of them that were late, and the others."""
         self.dropped = 0.0
         """Samples of the missed offers."""
+        self.dropped_alone = 0.0
+        """Samples that the site has trained alone, and could not bring back."""
         self._open: dict[int, Offer] = {}
         self.not_finite = 0
         """Offers in a row with weights that were not finite."""

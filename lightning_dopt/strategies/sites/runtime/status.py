@@ -14,7 +14,7 @@ from typing import Any
 
 from . import stopping
 from .client import Client, DamagedError, each
-from .log import MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
+from .log import FOUNDER, MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
 from .places import locate
 
 TIMEOUT = 20.0
@@ -115,12 +115,15 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     snapshot = f"snapshot of step {min(snapshots[-1], head.reached)}" if snapshots else "no snapshot"
     lines = [f"{client.store.url}: {_model(model, head)}"]
     lines += [f"step {head.reached}{end}, {len(steps) - 1} rounds, {state}; {snapshot}", ""]
-    lines += _table(await _sites(client, records[1:], _Rounds(model, records)), _fragments(model))
+    host = (await client.read_as_stored(FOUNDER) or b"").decode(errors="replace").strip()
+    lines += _table(await _sites(client, records[1:], _Rounds(model, records)), _fragments(model), host)
     if len(steps) > len(records):
         lines.append(f"counts are of the last {len(records) - 1} rounds")
     left_out = [offer for record in records for offer in record.offers if offer.problem]
     lines += [f"step {min(o.step, head.reached)}: {o.name} was left out: {o.problem}" for o in left_out[-10:]]
     lines += [_return(record.on_time[record.returned]) for record in records if record.returned][-10:]
+    if host:  # the traffic of the store is not that of the links, which the readings have
+        return "\n".join(lines)
     return "\n".join([*lines, "", _traffic(model, records)]).rstrip()
 
 
@@ -192,7 +195,7 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> 
     return [site for _, site in sorted(sites.items())]
 
 
-def _table(sites: Sequence[_Site], fragments: int) -> list[str]:
+def _table(sites: Sequence[_Site], fragments: int, host: str) -> list[str]:
     rows = [("site", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
     for site in sites:
         last = site.last
@@ -202,7 +205,8 @@ def _table(sites: Sequence[_Site], fragments: int) -> list[str]:
             rows.append((*counts, "", "", "", "", "never counted"))
             continue
         loss = "" if last.loss is None else f"{last.loss:.4g}"
-        speeds = f"{last.upload * 8e-6:,.1f}", f"{last.step_seconds:.3g}"
+        upload = "-" if site.name == host else f"{last.upload * 8e-6:,.1f}"
+        speeds = upload, f"{last.step_seconds:.3g}"
         rows.append((*counts, f"{last.dropped / fragments:,.0f}", *speeds, loss, _ago(site.seen)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in rows]
