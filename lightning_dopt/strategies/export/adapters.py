@@ -72,6 +72,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out is set to")  # peft adapts it to each layer
+            warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated")  # in the code of peft
             return peft.PeftModel.from_pretrained(model, str(folder), torch_device="cpu")
     except RuntimeError as error:
         raise ValueError(f"the adapter does not fit {name}: name its own base model with --base") from error

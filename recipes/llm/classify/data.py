@@ -110,11 +110,14 @@ class LabeledTexts(TextData):
         if self.columns.names is None:
             documents = by_folders(files.root_of(path), files.visible(path, option), self.encoding)
         if not documents:
-            splits = super()._find(path, option, whole)
-            tables = [file for file in splits["train"] if not self._is_list_of_classes(file)]
-            return splits | {"train": tables or splits["train"]}
+            found = files.find(path, option)
+            if len(found) > 1:
+                found = [file for file in found if not self._is_list_of_classes(file)] or found
+            if whole:
+                return {"train": found}
+            return files.splits(path, found)
         whole = whole or all(split != "train" for split, _ in documents.values())
-        splits = {}
+        splits: dict[str, list[Path]] = {}
         for file, (split, label) in documents.items():
             self._documents[file] = label
             splits.setdefault("train" if whole else split, []).append(file)

@@ -229,7 +229,8 @@ def _by_position(file: Path, columns: Columns, encoding: str | None) -> Table:
     table = read_without_header(file, encoding)
     if table.header and not columns.fit(table.header):
         raise InputError(
-            f"{file}: --data.columns has the position {max(columns.positions)}, but the columns are 0 to {table.header[-1]}"
+            f"{file}: --data.columns has the position {max(columns.positions)}, but the columns are 0 to "
+            f"{table.header[-1]} in the first line; a table without a header must begin with a row"
         )
     usual = type(columns)(None)
     table.rows = ((line, cells) for line, cells in table.rows if line > 1 or not usual.fit(cells))
