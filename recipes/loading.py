@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, Sampler
@@ -10,6 +11,17 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 def as_fetched(batch: Any) -> Any:
     """The collate function of data sets with a ``__getitems__`` that returns a batch, not a list of samples."""
     return batch
+
+
+def start_method(num_workers: int) -> str | None:
+    """Return the ``multiprocessing_context`` of a loader.
+
+    From Python 3.14 on, the default on Linux is a fork server. Each worker would then import torch again and get a copy of
+    the data set, and that in every epoch unless it is persistent.
+    """
+    if num_workers > 0 and sys.platform == "linux":
+        return "fork"
+    return None
 
 
 def memory_loader(
@@ -26,5 +38,6 @@ def memory_loader(
         drop_last=sampler is not None and len(sampler) >= batch_size,  # type: ignore[arg-type]
         num_workers=num_workers,
         persistent_workers=num_workers > 0,
+        multiprocessing_context=start_method(num_workers),
         collate_fn=as_fetched,
     )

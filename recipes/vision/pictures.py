@@ -24,6 +24,7 @@ from lightning_dopt.tools import check_float, check_int
 
 from ..continuing import continuing, loader_class
 from ..given_classes import spelled
+from ..loading import start_method
 from ..sites import PAD, InputError, Shares, can_compare, gather, has_unseen_sites, leave_process_group, on_every_rank
 from ..splits import split_of
 from ..wording import listed
@@ -259,12 +260,19 @@ class PictureFolder(LightningDataModule):
         pictures = self.splits[split] or next(pictures for pictures in self.splits.values() if pictures)[:1]
         on_cpu = self.trainer.strategy.root_device.type == "cpu"
         spare = (os.cpu_count() or 1) // self.trainer.num_devices - 1
+        if self.num_workers is not None:
+            workers = self.num_workers
+        elif on_cpu:
+            workers = 0
+        else:
+            workers = max(0, min(8, spare))
         return loader_class(sampler)(
             self._dataset(pictures, split, module.label_names, module.data_config, module.bits),
             self.batch_size,
             sampler=sampler,
             drop_last=training and len(sampler) >= self.batch_size,
-            num_workers=(0 if on_cpu else max(0, min(8, spare))) if self.num_workers is None else self.num_workers,
+            num_workers=workers,
+            multiprocessing_context=start_method(workers),
             pin_memory=self.trainer.strategy.root_device.type == "cuda",
             worker_init_fn=leave_process_group,
         )
