@@ -19,7 +19,7 @@ PYTEST := -m pytest -raR
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora projects peers peers-env chaos clean
+.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora newest headline projects peers peers-env chaos clean
 
 install: $(STAMP)
 
@@ -31,6 +31,9 @@ $(STAMP): pyproject.toml constraints.txt
 
 run: $(STAMP)  ## train a small language model with slow_link, with DDP and on one machine, side by side
 	$(BIN)/python -m recipes.demo
+
+headline: $(STAMP)  ## the same, and write its result into the README and the manual; needs a quiet machine
+	$(BIN)/python -m benchmarks.headline
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
@@ -49,8 +52,11 @@ test-all: $(STAMP)  ## both in one run
 costs: $(STAMP)  ## the same, and write tests/costs.json, which selects the cases of `make test`
 	$(SUITE) --write-costs
 
+# Whole jobs with pretrained models, which run from the wheel. The hosted one is the tutorial.
+JOBS := tests/recipes/test_main_job.py tests/recipes/test_hosted_job.py tests/recipes/test_use_job.py
+
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
-	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained --ignore tests/recipes/test_main_job.py --ignore tests/recipes/test_hosted_job.py
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained $(addprefix --ignore=,$(JOBS))
 
 files = $(foreach name,$(1),$(or $(wildcard tests/test_$(name).py tests/*/test_$(name).py tests/*/*/test_$(name).py),$(error no test_$(name).py)))
 # Tests that start no processes and take seconds.
@@ -87,16 +93,16 @@ share_torch = find "$(call packages,$(abspath $(VENV)))" -maxdepth 1 \( -name to
 	-o -name functorch -o -name 'torchvision*' -o -name 'triton*' -o -name 'nvidia*' \) -exec ln -sf {} "$(call packages,$(1))" \;
 
 # Only torch is shared with .venv, as links. All else comes from the wheel's requirements, so a missing one shows.
-wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's blocks and the main jobs
+wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's example, the tutorial and the main jobs
 	rm -rf build dist .venv-wheel
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
 	$(call share_torch,.venv-wheel)
 	.venv-wheel/bin/python $(INSTALL) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
 		pytest pytest-timeout pytest-rerunfailures scikit-learn
-	cp -r tests README.md pyproject.toml dist  # away from the sources, which would hide the wheel
+	cp -r --parents tests README.md docs/tutorial.md pyproject.toml dist  # away from the sources, which would hide the wheel
 	cd dist && ../.venv-wheel/bin/dopt list > /dev/null
-	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py tests/recipes/test_main_job.py tests/recipes/test_hosted_job.py
+	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py $(JOBS)
 
 OLDEST := .venv-oldest
 
@@ -117,6 +123,19 @@ oldest-slice: oldest-qlora  ## a slice of it
 oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the rest
 	PYTHONPATH=$(abspath $(OLDEST))/quantize OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q --all-extras \
 		$(call files,qlora) "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[finetune_llm]"
+
+NEWEST ?= .venv-newest
+
+# What a new user gets today. It is no part of CI, since a release of any dependency can break it. uv upgrades the whole
+# environment in one step, and reads none of pip's constraints.
+newest:  ## a slice of the suite on the newest versions that pyproject.toml admits; PYTHON=... chooses the interpreter
+	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
+	$(NEWEST)/bin/python $(INSTALL) --upgrade uv
+	$(NEWEST)/bin/python -m uv pip install -q --upgrade -e '.[recipes,finetune,quantize,sites,report,test]'
+	$(NEWEST)/bin/python --version
+	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
+	SHORTCUTS=0 OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(SLICE) $(call files,qlora readme) \
+		"tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
 projects: $(STAMP)  ## train three public projects with DDP and with one changed line, in an environment of its own
 	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects
@@ -141,4 +160,4 @@ chaos: $(STAMP)  ## kill, signal, pause and starve runs of all strategies at ran
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 
 clean:
-	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-projects .venv-peers build dist site runs
+	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-newest .venv-projects .venv-peers build dist site runs

@@ -13,13 +13,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import textwrap
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 OUT = Path("runs") / "demo"
 WORKERS = 2
-SLOW_LINK = (20.0, 25.0)  # Mbit/s and ms, for the forecast of the time elsewhere
+MBIT = 20.0  # the link for which times are forecast
+SLOW_LINK = (MBIT, 25.0)  # Mbit/s and ms of the emulated link that the last line suggests
 SMALL = [
     *("--model.n_embd=144", "--model.lr=1.5e-3"),
     *("--trainer.max_steps=400", "--trainer.val_check_interval=40"),
@@ -44,11 +46,20 @@ class Run:
     """All bytes that a rank has sent, by optimizer steps done, where they were logged."""
     step_seconds: float = field(default=0.0, kw_only=True)
     """Seconds of training per step."""
+    elapsed: dict[int, float] = field(default_factory=dict, kw_only=True)
+    """Seconds since the start of training, by optimizer steps done, where they were logged."""
 
     @property
     def folder(self) -> Path:
         """Where Lightning logs and saves."""
         return OUT / self.name
+
+    def forecast_seconds(self, step: int) -> float:
+        """Add the time that the bytes up to ``step`` need on the slow link to the time that was measured.
+
+        No run gets credit for sending while it computes, and none pays for latency.
+        """
+        return self.elapsed[step] + 8 * self.sent.get(step, 0) / (MBIT * 1e6)
 
 
 def train(name: str, extra: list[str], config: str | None = None) -> Run:
@@ -96,7 +107,8 @@ def _read(run: Run, file: Path) -> None:
             if row.get("val/loss"):
                 run.val.append((done, float(row["val/loss"])))
             if row.get("time/elapsed_s"):
-                run.step_seconds = float(row["time/elapsed_s"]) / done
+                run.elapsed[done] = float(row["time/elapsed_s"])
+                run.step_seconds = run.elapsed[done] / done
             if row.get("comm/total_bytes"):
                 run.sent[done] = int(float(row["comm/total_bytes"]))
     run.val_loss = run.val[-1][1]
@@ -110,59 +122,46 @@ def count_bytes(ours: Run, ddp: Run) -> None:
     """
     import yaml
 
-    from lightning_dopt import Link, Plan, Sync
-    from lightning_dopt.cli.methods import Model
-    from lightning_dopt.cli.parsers import OneLine
-    from lightning_dopt.engine.forecast import forecast
-    from lightning_dopt.strategies import ReplicaStrategy
-
     from .llm import ByteGPT
 
     config = yaml.safe_load(next(ours.folder.rglob("config.yaml")).read_text())
-    module = ByteGPT(**config["model"]["init_args"])
-    model = Model.of(module)
-    parser = OneLine()
-    parser.add_subclass_arguments(ReplicaStrategy, "strategy")
-    plan = parser.make(parser.parse_object({"strategy": config["trainer"]["strategy"]})).strategy.plan
-    link = Link(*SLOW_LINK)
-    for run, of in ((ours, plan), (ddp, Plan([Sync(what="gradients")]))):
-        told = forecast(of, WORKERS, model.shapes, run.steps, link, run.step_seconds, model.buffers)
-        if run is ddp:
-            run.bytes_per_worker = told.bytes[0] + sum(p.nbytes for p in module.parameters())
-        else:
-            run.bytes_per_worker = max(run.sent.values())
-        startup = run.wall_seconds - run.steps * run.step_seconds
-        run.slow_link_seconds = startup + told.total_seconds
+    model_bytes = sum(p.nbytes for p in ByteGPT(**config["model"]["init_args"]).parameters())
+    # Between two ranks, a ring all-reduce sends each gradient once.
+    ddp.sent = {step: (1 + step) * model_bytes for step in ddp.elapsed}
+    for run in (ours, ddp):
+        run.bytes_per_worker = run.sent[run.steps]
+        run.slow_link_seconds = run.forecast_seconds(run.steps)
 
 
 def table(ours: Run, ddp: Run, alone: Run | None = None) -> str:
-    """The comparison, with a column for one process if that is given."""
-    mbit, ms = SLOW_LINK
-    rows = [
-        ("", ours.name, "DDP"),
-        ("validation loss (nats per byte)", f"{ours.val_loss:.3f}", f"{ddp.val_loss:.3f}"),
-        ("sent by a rank in all", f"{ours.bytes_per_worker / 1e6:.1f} MB", f"{ddp.bytes_per_worker / 1e6:.1f} MB *"),
-        ("wall time here", f"{ours.wall_seconds:.0f} s", f"{ddp.wall_seconds:.0f} s"),
-        (f"over {mbit:g} Mbit/s, {ms:g} ms (forecast)", _duration(ours), _duration(ddp)),
-    ]
-    lines = [f"{a:<36}{b:>16}{c:>16}" for a, b, c in rows]
+    """Return the comparison, with a column for one process if that is given."""
+    runs = {"slow_link": ours, "DDP": ddp}
     if alone is not None:
-        seconds = alone.wall_seconds
-        cells = "one machine", f"{alone.val_loss:.3f}", "0 MB", f"{seconds:.0f} s", f"{seconds / 60:.1f} min"
-        lines = [f"{line}{cell:>16}" for line, cell in zip(lines, cells, strict=True)]
-    ratio = ddp.bytes_per_worker / ours.bytes_per_worker
-    apart = 100 * (ours.val_loss / ddp.val_loss - 1)
+        runs["one machine"] = alone
+    rows = {
+        "": list(runs),
+        "validation loss (nats per byte)": [f"{run.val_loss:.3f}" for run in runs.values()],
+        "sent by a rank in all *": [f"{run.bytes_per_worker / 1e6:,.1f} MB" for run in runs.values()],
+        "training time here": [f"{run.elapsed[run.steps]:.0f} s" for run in runs.values()],
+        f"forecast for {MBIT:g} Mbit/s **": [f"{run.forecast_seconds(run.steps):.0f} s" for run in runs.values()],
+    }
+    lines = [title.ljust(34) + "".join(cell.rjust(14) for cell in cells) for title, cells in rows.items()]
     lines += [
-        "* by formula: the model once at the start, and a ring all-reduce of the gradients in every step",
-        f"\nAfter the same {ours.steps} steps the loss of {ours.name} is {abs(apart):.1f} % {'above' if apart > 0 else 'below'} "
-        f"DDP's, with {ratio:.0f} times fewer bytes.",
-        "The default learning rate is the best of three for one machine and for DDP: docs/measurements/slow_links.md.",
+        "*  counted for slow_link; computed for DDP, as the model once and all gradients in every step",
+        "** the time here plus the time that these bytes need on the link, without overlap or latency",
     ]
     return "\n".join(lines)
 
 
-def _duration(run: Run) -> str:
-    return f"{run.slow_link_seconds / 60:.1f} min"
+def sentence(ours: Run, ddp: Run, alone: Run) -> str:
+    """Return the result in one sentence, which is also the headline of the README."""
+    return (
+        f"In {ours.steps} steps of a small GPT, two processes with slow_link reach a validation loss of {ours.val_loss:.2f} "
+        f"(DDP: {ddp.val_loss:.2f}, one alone: {alone.val_loss:.2f}) "
+        f"and send {ours.bytes_per_worker / 1e6:,.0f} MB each (DDP, computed: {ddp.bytes_per_worker / 1e6:,.0f} MB), "
+        f"so the forecast for a {MBIT:g} Mbit/s link is {ours.slow_link_seconds:.0f} s "
+        f"against DDP's {ddp.slow_link_seconds:.0f} s (one alone, measured: {alone.elapsed[alone.steps]:.0f} s)."
+    )
 
 
 def main(extra: list[str]) -> None:
@@ -177,10 +176,11 @@ def main(extra: list[str]) -> None:
     alone = train("alone", [*extra, "--trainer.devices=1", "--trainer.strategy=auto"], "ddp")
     count_bytes(ours, ddp)
     print(f"\n{table(ours, ddp, alone)}\n")
+    print(textwrap.fill(sentence(ours, ddp, alone), 100), end="\n\n")
     (OUT / "results.json").write_text(json.dumps([asdict(run) for run in (ours, ddp, alone)], indent=1) + "\n")
     print(f"Numbers: {OUT / 'results.json'}")
     mbit, ms = SLOW_LINK
-    options = [f"--mbit={mbit}", f"--ms={ms}", f"-o={OUT / 'report.html'}"]
+    options = [f"--mbit={mbit}", f"-o={OUT / 'report.html'}"]
     try:
         print(
             "Loss against steps, bytes and time:",
