@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from tests.support import tiny_lm
 from tests.support.forked import run
 from tests.support.full import FULL
 
-NOTEBOOKS = sorted((Path(__file__).parents[2] / "docs" / "notebooks").glob("*.ipynb"))
+GPU_CHECK = Path(__file__).parents[2] / "docs" / "notebooks" / "gpu_check.ipynb"
+"""It has a test of its own, and stores no output, since it has not run on a GPU."""
+NOTEBOOKS = sorted(set(GPU_CHECK.parent.glob("*.ipynb")) - {GPU_CHECK})
 SHORTER = {
     "diloco": {"max_steps=200": "max_steps=40"},
     "gossip": {"in range(30)": "in range(2)", "range(20, 601, 20)": "range(20, 41, 20)"},
@@ -51,3 +55,28 @@ def test_notebook_shows_its_results(path: Path) -> None:
     kinds = [output["output_type"] for cell in cells for output in cell["outputs"]]
     assert "display_data" in kinds
     assert "error" not in kinds
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_the_check_of_a_gpu_runs_on_a_cpu_and_reports_every_step(tmp_path: Path) -> None:
+    tiny_lm.save_model(tmp_path / "model")
+    cells = json.loads(GPU_CHECK.read_text())["cells"]
+    code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    smaller = {
+        "HuggingFaceTB/SmolLM2-135M-Instruct": str(tmp_path / "model"),
+        "STEPS = 100": "STEPS = 16",
+        'prefix="gpu_check_"': f"dir={str(tmp_path)!r}",
+    }
+    for long, short in smaller.items():
+        assert code.count(long) == 1
+        code = code.replace(long, short)
+    (tmp_path / "cells.py").write_text(code)
+    plain = {name: value for name, value in os.environ.items() if not name.endswith(("RANK", "WORLD_SIZE"))}
+
+    report = run([sys.executable, "cells.py"], tmp_path, plain | {"DEVICE": "cpu"}, timeout=1150)
+
+    passed = re.findall(r"^--- (.+): exit status 0$", report, re.MULTILINE)
+    assert passed == ["make gpu", "host", "join", "status", "export", "chat"], report
+    (invitation,) = tmp_path.glob("*/first/dopt_run/invitation")
+    assert invitation.read_text().strip() not in report
