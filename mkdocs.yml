@@ -7,7 +7,6 @@ theme:
   features:
     - navigation.tabs
     - navigation.top
-    - navigation.indexes
     - navigation.footer
     - toc.follow
     - search.suggest
@@ -120,32 +119,47 @@ exclude_docs: |
 validation:
   anchors: warn
 nav:
-  - Overview: index.md
+  - Start:
+      - Overview: index.md
+      - Install: install.md
+      - Tutorial: tutorial.md
+      - Questions people ask: questions.md
+      - Glossary: glossary.md
   - Guides:
-      - Add it to your project: guides/add_to_project.md
-      - Train on the machines that you have: guides/host_and_join.md
-      - Plain torch, Fabric and Hugging Face: guides/other_loops.md
-      - Fine-tune a language model: guides/finetune_llm.md
-      - Pre-train a language model: guides/pretrain_llm.md
-      - Classify texts: guides/classify_text.md
-      - Fine-tune on pictures: guides/finetune_vision.md
+      - Your own code:
+          - Add it to your project: guides/add_to_project.md
+          - Plain torch, Fabric and Hugging Face: guides/other_loops.md
+      - Ready-made jobs:
+          - Fine-tune a language model: guides/finetune_llm.md
+          - Pre-train a language model: guides/pretrain_llm.md
+          - Classify texts: guides/classify_text.md
+          - Fine-tune on images: guides/finetune_vision.md
+          - Use the model: guides/use_model.md
+      - Machines:
+          - Host and join a run: guides/host_and_join.md
+          - Connecting machines: guides/connecting.md
+          - Train through a bucket: guides/shared_bucket.md
+          - A cluster with fixed ranks: guides/two_machines.md
+          - Launchers: guides/launchers.md
+          - GPUs and memory: guides/gpus.md
+      - During a run:
+          - Watch a run: guides/watch.md
+          - Experiment trackers: guides/trackers.md
+          - Compare runs: guides/compare.md
+          - Checkpoints, resume and export: guides/checkpoints.md
+          - Failures: guides/failures.md
       - Choose a method: guides/choose.md
       - Let the planner choose: guides/planner.md
-      - Two machines and two sites: guides/two_machines.md
-      - Launchers: guides/launchers.md
-      - Sites that share a bucket: guides/shared_bucket.md
-      - Checkpoints, resume and export: guides/checkpoints.md
-      - Failures: guides/failures.md
-      - GPUs and memory: guides/gpus.md
       - Privacy: guides/privacy.md
-      - Log and compare runs: guides/compare.md
       - Troubleshooting: guides/troubleshooting.md
       - Upgrading: guides/upgrading.md
       - Notebooks:
-          - DiLoCo in five minutes: notebooks/diloco.ipynb
+          - slow_link, DiLoCo and DDP: notebooks/diloco.ipynb
           - Gossip on non-IID data: notebooks/gossip.ipynb
+          - Check your GPU: notebooks/gpu_check.ipynb
   - Methods:
-      - methods/index.md
+      - How slow_link works: methods/slow_link.md
+      - All methods: methods/index.md
       - Local updates: methods/local_updates.md
       - Compressed gradients: methods/compression.md
       - Gossip: methods/gossip.md
@@ -157,19 +171,20 @@ nav:
       - Long sequences: methods/sequence.md
       - Tensor parallelism: methods/tensor.md
       - Experts: methods/experts.md
-      - Local learning: methods/local_learning.md
-      - Low-rank models: methods/lowrank.md
-      - Min-max problems: methods/minmax.md
-      - Bilevel optimization: methods/bilevel.md
-      - Second gradients and noisy links: methods/corrections.md
-      - Tuning by gradients: methods/tuning.md
-      - Measures, networks, objectives: methods/measures.md
-      - Inference: methods/inference.md
-      - Learned messages: methods/messages.md
-      - Graphs: methods/graphs.md
-      - Other ways to learn: methods/other_learning.md
+      - Single papers:
+          - Local learning: methods/local_learning.md
+          - Low-rank models: methods/lowrank.md
+          - Min-max problems: methods/minmax.md
+          - Bilevel optimization: methods/bilevel.md
+          - Second gradients and noisy links: methods/corrections.md
+          - Tuning by gradients: methods/tuning.md
+          - Measures, networks, objectives: methods/measures.md
+          - Inference: methods/inference.md
+          - Learned messages: methods/messages.md
+          - Graphs: methods/graphs.md
+          - Other ways to learn: methods/other_learning.md
   - Components:
-      - components/index.md
+      - Overview: components/index.md
       - When: components/when.md
       - What: components/what.md
       - Signal: components/signal.md
@@ -204,7 +219,7 @@ nav:
       - Earlier names: reference/earlier_names.md
       - Coming from other libraries: reference/coming_from.md
   - Measurements:
-      - measurements/index.md
+      - Overview: measurements/index.md
       - Slow links: measurements/slow_links.md
       - Hosted runs: measurements/hosted.md
       - TRL behind a slow link: measurements/other_loops.md
@@ -216,15 +231,6 @@ nav:
       - Slow and failing ranks: measurements/failures.md
       - Sharding and pipelines: measurements/model_parallel.md
       - Experts and degrees of sharding: measurements/experts.md
-      - Time of inference: measurements/inference.md
-      - Low-rank models: measurements/lowrank.md
-      - Forward passes only: measurements/forward_only.md
-      - Bilevel and min-max: measurements/bilevel.md
-      - Learned messages: measurements/messages.md
-      - Corrections and tuning: measurements/corrections.md
-      - Measures, networks, objectives: measurements/measures.md
-      - Graphs: measurements/graphs.md
-      - Other ways to learn: measurements/other_learning.md
       - Recipes for your own data: measurements/finetuning.md
       - Large inputs: measurements/inputs.md
       - Recipes: measurements/recipes.md
@@ -233,4 +239,14 @@ nav:
       - The host's port: measurements/port.md
       - Privacy: measurements/privacy.md
       - GPUs: measurements/gpu.md
+      - Single papers:
+          - Time of inference: measurements/inference.md
+          - Low-rank models: measurements/lowrank.md
+          - Forward passes only: measurements/forward_only.md
+          - Bilevel and min-max: measurements/bilevel.md
+          - Learned messages: measurements/messages.md
+          - Corrections and tuning: measurements/corrections.md
+          - Measures, networks, objectives: measurements/measures.md
+          - Graphs: measurements/graphs.md
+          - Other ways to learn: measurements/other_learning.md
       - Claims of the papers: claims.md

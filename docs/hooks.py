@@ -20,7 +20,6 @@ from lightning_dopt.topology.plot import draw
 TABLE = "<!-- the table of all topologies -->"
 PICTURES = "<!-- the pictures of all topologies -->"
 COMMANDS = "<!-- the help of all commands -->"
-STRATEGIES = "<!-- the table of strategies -->"
 FOLDER = "pictures"
 SIZES = (8, 12, 32)
 """World sizes in the table of topologies."""
@@ -43,8 +42,6 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     """Make ``python no-run`` an ordinary Python block (Python-Markdown knows fences with one word only); fill markers."""
     if TABLE in markdown or PICTURES in markdown:
         markdown = filled(markdown)
-    if STRATEGIES in markdown:
-        markdown = markdown.replace(STRATEGIES, strategies())
     if COMMANDS in markdown:
         markdown = markdown.replace(COMMANDS, commands())
     markdown = re.sub(r"^::: (\S+)$", lambda line: reference(line[1]), markdown, flags=re.MULTILINE)
@@ -59,13 +56,6 @@ def on_page_content(html: str, **_: object) -> str:
     return re.sub(
         r"(?s)(<(pre|code)\b.*?</\2>)|(?<=\d) (?=%|(?:m?s|[kMG]B|[MG]?bit/s)\b)", lambda m: m[1] or "&nbsp;", html
     )
-
-
-def strategies() -> str:
-    """The README's table of strategies, with links from a folder of the manual."""
-    lines = (Path(__file__).parent.parent / "README.md").read_text(encoding="utf-8").splitlines()
-    start = next(k for k, line in enumerate(lines) if line.startswith("| situation |"))
-    return "\n".join(lines[start : lines.index("", start)]).replace("](docs/", "](../")
 
 
 def commands() -> str:

@@ -149,11 +149,18 @@ def test_old_addresses_lead_to_pages() -> None:
         assert DOCS / new in PAGES
 
 
-def test_the_site_shows_the_table_of_strategies_of_the_readme() -> None:
-    assert hooks.strategies() in hooks.on_page_markdown((DOCS / "guides" / "choose.md").read_text())
-    names = re.findall(r'`"(\w+)"`', hooks.strategies())
+def test_the_table_of_strategies_names_registered_ones() -> None:
+    rows = (DOCS / "guides" / "choose.md").read_text().partition("| situation |")[2].partition("\n\n")[0]
+    names = re.findall(r'`"(\w+)"`', rows)
     assert names[0] == "slow_link"
     assert set(names) <= set(StrategyRegistry.available_strategies())
+
+
+def test_every_extra_is_explained() -> None:
+    section = (ROOT / "pyproject.toml").read_text().partition("[project.optional-dependencies]")[2].partition("\n[")[0]
+    extras = re.findall(r"^(\w+) = ", section, re.MULTILINE)
+    assert "finetune" in extras
+    assert not [name for name in extras if f"`{name}`" not in (DOCS / "install.md").read_text()]
 
 
 def test_users_meet_no_commit_as_a_version() -> None:

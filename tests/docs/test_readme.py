@@ -19,23 +19,15 @@ def blocks(language: str) -> list[str]:
 
 
 ENVIRONMENT = {k: v for k, v in os.environ.items() if k not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
-DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
 
 
-def test_readme_has_the_blocks_tested_here() -> None:
-    assert len(blocks("python")) == 2
-    assert len(blocks("yaml")) == 1
-
-
-@pytest.mark.parametrize("index", range(2))
-def test_python_block_runs_as_a_script(index: int, tmp_path: Path) -> None:
+@pytest.mark.trainer
+@pytest.mark.timeout(300)
+def test_the_example_trains_without_a_warning_of_the_package(tmp_path: Path) -> None:
+    (example,) = blocks("python")
     script = tmp_path / "example.py"
-    script.write_text(blocks("python")[index])
-    out = run([sys.executable, script], tmp_path, ENVIRONMENT)
-    if index == 0:
-        assert "has sent 77 bytes of payload" in out
-
-
-def test_yaml_block_trains(tmp_path: Path) -> None:
-    (tmp_path / "config.yaml").write_text(blocks("yaml")[0])
-    run([*DOPT, "fit", "-c", "config.yaml"], tmp_path, ENVIRONMENT)
+    script.write_text(example)
+    out = run([sys.executable, script], tmp_path, ENVIRONMENT, timeout=280)
+    assert list(tmp_path.rglob("*step=200.ckpt"))
+    # Lightning's own advice depends on the machine: its cores, its GPUs and its installed loggers.
+    assert not re.findall(r"(?:lightning_dopt/\S+|example)\.py:\d+: .*", out)

@@ -25,6 +25,8 @@ from tests.support.versions import QUANTIZES
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
+CONFIG = ROOT / "docs" / "guides" / "add_to_project.md"
+"""Its first YAML block is the ``config.yaml`` of all pages."""
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PAGES = [page for page in [README, *sorted(ROOT.glob("docs/guides/*.md"))] if BLOCK.search(page.read_text())]
 DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
@@ -49,7 +51,7 @@ Trainer(accelerator="cpu", max_steps=4, logger=False, enable_checkpointing=False
 
 def prepare(text):
     """Write the files that a page takes for the user's own."""
-    Path("config.yaml").write_text(re.search(r"```yaml\n(.*?)```", README.read_text(), re.DOTALL)[1])
+    Path("config.yaml").write_text(re.search(r"```yaml\n(.*?)```", CONFIG.read_text(), re.DOTALL)[1])
     if "llm" in text:
         tiny_lm.save_model(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
         if "dopt recipes copy" not in text:
@@ -172,7 +174,7 @@ def marked(page):
 
 @pytest.mark.trainer
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", map(marked, PAGES))
+@pytest.mark.parametrize("page", [marked(page) for page in PAGES])
 def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)

@@ -1,6 +1,6 @@
-"""The README's job with ``dopt host`` and ``dopt join``, behind NAT: train, kill a machine, let it return, export, generate.
+"""The tutorial's commands as typed, behind NAT: train, kill a machine, let it return, export, chat.
 
-It needs nothing of the checkout, so that it also tests the installed wheel from an empty folder.
+It needs only the tutorial and the README of the checkout, so that it also tests the installed wheel from an empty folder.
 """
 
 from __future__ import annotations
@@ -14,12 +14,16 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.support import pages
+
 pytestmark = [pytest.mark.pretrained, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 DOPT = [sys.executable, "-m", "lightning_dopt_command"]
 LINK = ["slow", "--mbit=20", "--ms=20", "--nat", "--open=29600", "--disks=disks"]
 CANNOT_MAKE_NODES = 125
-MODEL = "distilbert/distilgpt2"
+ROOT = Path(__file__).parents[2]
+TUTORIAL = ROOT / "docs" / "tutorial.md"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS = 64
 
 # It holds each machine until the other has done its part, however fast they are. EVENTS is a folder that both see.
@@ -94,33 +98,38 @@ def dopt(folder: Path, *words: str) -> str:
     return subprocess.run([*DOPT, *words], cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def train(root: Path, events: Path) -> list[int]:
+def train(root: Path, events: Path, fit: list[str]) -> list[int]:
     """Return the bytes that each machine has sent."""
-    fit = f"fit -c finetune.yaml --model.name {MODEL} --model.lora 8 --data.path chats.jsonl --data.batch_size 2"
-    fit += f" --trainer.max_steps {STEPS} --trainer.accelerator cpu --data.max_val 4 --model.samples 0"
-    fit += " --trainer.callbacks.every_n_train_steps 12 --trainer.callbacks+=witness.Witness"
+    witness = ["--trainer.callbacks.every_n_train_steps=12", "--trainer.callbacks+=witness.Witness"]
     command = [*DOPT, *LINK, "--report=link.json", "--timeout=1500", "--grace=10", "--"]
-    command += [sys.executable, "-c", PERSON, *DOPT, *fit.split()]
-    done = subprocess.run(command, cwd=root, env=os.environ | {"OMP_NUM_THREADS": "1", "EVENTS": str(events)})
+    command += [sys.executable, "-c", PERSON, *DOPT, *fit, *witness]
+    variables = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "EVENTS": str(events)}
+    done = subprocess.run(command, cwd=root, env=os.environ | variables)
     assert done.returncode == 0, "\n".join(f"{log.name}:\n{log.read_text()}" for log in events.glob("* log"))
     return json.loads((root / "link.json").read_text())["sent"]
 
 
-def test_chats(tmp_path: Path) -> None:
+def test_the_tutorial(tmp_path: Path) -> None:
     peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
     trial = subprocess.run([*DOPT, *LINK, "--", "true"], cwd=tmp_path, capture_output=True, text=True)
     if trial.returncode == CANNOT_MAKE_NODES:
         pytest.skip(trial.stderr.strip())
-    base = transformers.AutoModelForCausalLM.from_pretrained(MODEL).eval()  # the machines cannot download
-    transformers.AutoTokenizer.from_pretrained(MODEL)
+    ask_before, copy, hosting, joining, ask_status, export, ask_after = (
+        words[1:] for words in pages.commands(TUTORIAL)
+    )
+    fit = hosting[3:]
+    assert hosting == ["host", "--", "dopt", *fit]
+    assert joining == ["join", "INVITATION", "--", "dopt", *fit]
+    first_answer = dopt(tmp_path, *ask_before)  # this also downloads the model, which the machines cannot
+    base = transformers.AutoModelForCausalLM.from_pretrained(MODEL).float().eval()
     host, home, events = tmp_path / "disks/node0/alice", tmp_path / "disks/node1/bob", tmp_path / "events"
     events.mkdir()
     for folder in (host, home):
         folder.mkdir()
         (folder / "witness.py").write_text(WITNESS)
-        dopt(folder, "recipes", "copy", "llm/finetune")
+        dopt(folder, *copy)
 
-    sent = train(tmp_path, events)
+    sent = train(tmp_path, events, fit)
 
     steps = {life: list(map(int, (events / f"{life} steps").read_text().split())) for life in ("host", "second")}
     for taken in steps.values():
@@ -131,7 +140,7 @@ def test_chats(tmp_path: Path) -> None:
     assert "dopt export dopt_run my_model" in (events / "host log").read_text()
     assert "dopt export dopt_run my_model" in (events / "second log").read_text()
     assert "no sign of" not in (events / "host log").read_text()
-    status = dopt(host, "status", "dopt_run")
+    status = dopt(host, *ask_status)
     assert f"step {STEPS} of {STEPS}" in status
     rows = [line.split() for line in status.splitlines() if line.startswith("node")]
     assert [row[0].partition("-")[0] for row in rows] == ["node0", "node1"]  # it has returned under its name
@@ -141,11 +150,12 @@ def test_chats(tmp_path: Path) -> None:
     written = [path for path in home.rglob("*") if path.is_file()] + [events / "first log", events / "second log"]
     assert [path.name for path in written if word in path.read_bytes()] == ["machine.json"]
 
-    dopt(host, "export", "dopt_run", "my_model")
-    assert "own copy" in dopt(home, "export", "dopt_run", "my_model")  # the host has ended
-    exported = [peft.load_peft_weights(str(folder / "my_model")) for folder in (host, home)]
+    dopt(host, "export", "dopt_run", "adapter")
+    assert "own copy" in dopt(home, "export", "dopt_run", "adapter")  # the host has ended
+    exported = [peft.load_peft_weights(str(folder / "adapter")) for folder in (host, home)]
     torch.testing.assert_close(*exported)
 
+    dopt(host, *export)
     tokenizer = transformers.AutoTokenizer.from_pretrained(host / "my_model")
     chats = [json.loads(line)["messages"] for line in (host / "chats.jsonl").read_text().splitlines()[:4]]
     texts = [tokenizer(tokenizer.apply_chat_template(chat, tokenize=False), return_tensors="pt") for chat in chats]
@@ -155,9 +165,13 @@ def test_chats(tmp_path: Path) -> None:
             return sum(float(model(**text, labels=text.input_ids).loss) for text in texts)
 
     before = total_loss(base)
-    tuned = peft.PeftModel.from_pretrained(base, host / "my_model").eval()
+    tuned = transformers.AutoModelForCausalLM.from_pretrained(host / "my_model").float().eval()
     assert total_loss(tuned) < before
-    question = tokenizer.apply_chat_template(chats[0][:-1], tokenize=False, add_generation_prompt=True)
-    prompt = tokenizer(question, return_tensors="pt")
-    answer = tuned.generate(**prompt, max_new_tokens=12, do_sample=False)[0, prompt.input_ids.shape[1] :]
-    assert tokenizer.decode(answer, skip_special_tokens=True).strip()
+    answer = dopt(host, *ask_after)
+    assert answer.strip()
+    assert not answer.startswith(first_answer.strip())
+
+    outputs = {"host": (events / "host log").read_text(), "join": (events / "first log").read_text(), "status": status}
+    print(first_answer, *outputs.values(), answer, sep="\n")  # `pytest -s` shows what the pages can quote
+    for page in (TUTORIAL, ROOT / "README.md"):
+        assert not pages.misquoted(page, outputs)
