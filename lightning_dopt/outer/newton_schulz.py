@@ -16,6 +16,12 @@ FEW = 4
 """Up to so many directions, a step with the whole norm overshoots where rounds converge, and small convex problems diverge."""
 _TILE = 2**20
 """Elements of scratch at a time, unless one Gram matrix has more."""
+_LARGE = 1024
+"""Shorter side from which products on an accelerator take longer than their launches."""
+_HALF_NORM = 128.0
+"""The norm that a matrix is given in float16. Its Gram matrix then cannot overflow, and few elements underflow."""
+_BANDS = 8
+"""Bands of rows in which one triangle of a symmetric product is computed: 9/16 of the operations of the whole."""
 
 
 def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool = False) -> None:
@@ -37,51 +43,117 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
         if _is_matrix(tensor.shape):
             matrix = tensor.flatten(1)
             tall = matrix if matrix.shape[0] >= matrix.shape[1] else matrix.T
-            by_side.setdefault(tall.shape[1], []).append(tall)
+            if uses_half(tall):
+                _in_half(tall, share, project)
+            else:
+                by_side.setdefault(tall.shape[1], []).append(tall)
     for side, matrices in by_side.items():
         count = max(1, _TILE // side**2)
         for first in range(0, len(matrices), count):
             batch = matrices[first : first + count]
-            factors = _factors(torch.stack([tall.T @ tall for tall in batch]), project).mul_(share)
-            factors.diagonal(dim1=1, dim2=2).add_(1.0 - share)
+            factors = _factors(torch.stack([tall.T @ tall for tall in batch]), share, project)
             for tall, factor in zip(batch, factors, strict=True):
                 _multiply(tall, factor)
 
 
+def uses_half(matrix: Tensor) -> bool:
+    """Return whether products are taken in float16, in which a GPU is up to 16 times faster than in float32.
+
+    Muon takes bfloat16. Iterations on the Gram matrix need the three further bits of float16, which TF32 has too.
+    """
+    return matrix.device.type != "cpu" and matrix.dtype == torch.float32 and min(matrix.shape) >= _LARGE
+
+
+def _in_half(tall: Tensor, share: float, project: bool) -> None:
+    """Treat one matrix with products in float16; sums and norms stay in float32."""
+    side = tall.shape[1]
+    unit = (torch.linalg.vector_norm(tall) / _HALF_NORM).clamp_(min=torch.finfo(tall.dtype).tiny)
+    parts = torch.split(tall.div_(unit), side)
+    gram = tall.new_zeros(1, side, side)
+    for rows in parts:
+        gram += _symmetric_product(rows.T[None], rows[None])
+    norm = torch.linalg.matrix_norm(gram[0]).clamp_(min=1.0)  # unless it is zero
+    factor = _polynomial(gram.div_(norm), half=True)[0].half()
+    products = [rows.half() @ factor for rows in parts]
+    # These two also follow from the Gram matrix, but the factor would amplify its rounding errors a thousandfold.
+    overlap = torch.stack([(rows * product).sum() for rows, product in zip(parts, products, strict=True)]).sum()
+    square = torch.stack([product.float().square_().sum() for product in products]).sum()
+    energy = gram[0].diagonal().sum().clamp_(min=1.0)
+    multiple = _multiple(energy, overlap / norm, square / norm, project)
+    for rows, product in zip(parts, products, strict=True):
+        result = product.float().mul_(multiple).mul_(rows != 0)  # keeps the zeros of pruned weights
+        rows.lerp_(result, share).mul_(unit)
+
+
+def _symmetric_product(left: Tensor, right: Tensor) -> Tensor:
+    """Return ``left @ right`` of two batches in float16, for a result that is known to be symmetric."""
+    side = left.shape[1]
+    product = left.new_empty(len(left), side, side)
+    left, right = left.half(), right.half()
+    height = -(-side // _BANDS)
+    for first in range(0, side, height):
+        last = first + height
+        band = left[:, first:last] @ right[:, :, :last]
+        product[:, first:last, :last] = band
+        product[:, :first, first:last] = band[:, :, :first].mT
+    return product
+
+
 def scratch(shapes: Iterable[torch.Size]) -> int:
     """Return the most elements that :func:`make_isotropic` needs at a time for tensors of these shapes."""
-    sides = Counter(min(shape[0], shape.numel() // shape[0]) for shape in shapes if _is_matrix(shape))
-    return 6 * max((min(count, max(1, _TILE // side**2)) * side**2 for side, count in sides.items()), default=0)
+    matrices = [(min(shape[0], shape.numel() // shape[0]), shape.numel()) for shape in shapes if _is_matrix(shape)]
+    sides = Counter(side for side, _ in matrices)
+    for_iterations = [6 * min(count, max(1, _TILE // side**2)) * side**2 for side, count in sides.items()]
+    for_half = [elements // 2 + 3 * side**2 for side, elements in matrices if side >= _LARGE]
+    return max(for_iterations + for_half, default=0)
 
 
 def _is_matrix(shape: torch.Size) -> bool:
     return len(shape) > 1 and 1 < shape[0] < shape.numel()
 
 
-def _factors(gram: Tensor, project: bool) -> Tensor:
-    """Return ``Q`` for each ``D^T D`` of a batch, so that ``D Q`` is the result.
+def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
+    """Return ``Q`` for each ``D^T D`` of a batch, so that ``D Q`` is the result."""
+    tiny = torch.finfo(gram.dtype).tiny
+    gram /= gram.amax((1, 2), keepdim=True).clamp_(min=tiny)  # the squares in the norm could underflow
+    gram /= torch.linalg.matrix_norm(gram, keepdim=True).clamp_(min=tiny)
+    factor = _polynomial(gram)
+    overlap = (factor * gram).sum((1, 2), keepdim=True)
+    square = (factor @ gram).mul_(factor).sum((1, 2), keepdim=True)
+    energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
+    factor.mul_(_multiple(energy, overlap, square, project)).mul_(share)
+    factor.diagonal(dim1=1, dim2=2).add_(1.0 - share)
+    return factor
+
+
+def _polynomial(gram: Tensor, half: bool = False) -> Tensor:
+    """Return ``Q`` for each ``D^T D`` of norm 1 in a batch, so that ``O = D Q``.
 
     The iterations run on the Gram matrix, which is smaller than ``D`` unless that is square.
     """
     a, b, c = COEFFICIENTS
-    tiny = torch.finfo(gram.dtype).tiny
-    gram /= gram.amax((1, 2), keepdim=True).clamp_(min=tiny)  # the squares in the norm could underflow
-    gram /= torch.linalg.matrix_norm(gram, keepdim=True).clamp_(min=tiny)
+    # All these matrices are polynomials in the Gram matrix, so their products are symmetric.
+    product = _symmetric_product if half else torch.matmul
     current, factor = gram, None
     for k in range(ITERATIONS):
-        step = torch.baddbmm(current, current, current, beta=b, alpha=c)
+        if half:
+            step = product(current, current).mul_(c).add_(current, alpha=b)
+        else:
+            step = torch.baddbmm(current, current, current, beta=b, alpha=c)
         step.diagonal(dim1=1, dim2=2).add_(a)
-        factor = step if factor is None else factor @ step
+        factor = step if factor is None else product(factor, step)
         if k < ITERATIONS - 1:
-            current = step @ current @ step
+            current = product(product(step, current), step)
     assert factor is not None
-    overlap = (factor * gram).sum((1, 2), keepdim=True)
-    square = (factor @ gram).mul_(factor).sum((1, 2), keepdim=True)
-    square.clamp_(min=tiny)
-    energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
+    return factor
+
+
+def _multiple(energy: Tensor, overlap: Tensor, square: Tensor, project: bool) -> Tensor:
+    """Return the multiple of ``O`` that is the result, from ``|D|^2``, ``<D, O>`` and ``|O|^2``."""
+    square = square.clamp(min=torch.finfo(square.dtype).tiny)
     cosine = overlap / (energy * square).sqrt()
     exponent = 1.0 if project else (FEW / square).clamp_(max=1.0)
-    return factor.mul_((energy / square).sqrt() * cosine.clamp_(min=0.0) ** exponent)
+    return (energy / square).sqrt() * cosine.clamp_(min=0.0) ** exponent
 
 
 def _multiply(tall: Tensor, factor: Tensor) -> None:

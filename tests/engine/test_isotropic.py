@@ -2,8 +2,10 @@
 
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 import lightning_dopt as dopt
+from lightning_dopt.outer import newton_schulz
 from lightning_dopt.outer.isotropic import with_equal_singular_values
 from lightning_dopt.outer.newton_schulz import COEFFICIENTS, ITERATIONS, make_isotropic
 
@@ -76,3 +78,29 @@ def test_a_round_is_the_mean_of_the_levelled_changes():
 def test_values_are_refused():
     with pytest.raises(ValueError, match=r"^Sync\(isotropic=True"):
         dopt.Sync(signal="value", isotropic=True)
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e-9, 1e5])
+@pytest.mark.parametrize("decay", [0.0, 1.0, 8.0])
+@pytest.mark.parametrize("shape", [(100, 100), (70, 700)])
+def test_half_precision_gives_nearly_the_same_matrix(shape, decay, scale, monkeypatch):
+    u, s, v = torch.linalg.svd(torch.randn(shape, generator=torch.Generator().manual_seed(0)), full_matrices=False)
+    exact = scale * (u * s * torch.arange(1.0, len(s) + 1) ** -decay) @ v
+    half = exact.clone()
+    make_isotropic([exact])
+    monkeypatch.setattr(newton_schulz, "uses_half", lambda matrix: True)
+    make_isotropic([half])
+    assert (half - exact).norm() <= 0.05 * exact.norm()
+    assert scale == 0.0 or not torch.equal(half, exact)
+
+
+def test_on_an_accelerator_a_7b_model_needs_at_most_5_percent_of_a_round_by_count():
+    layers = {(32000, 4096): 2, (4096, 4096): 4 * 32, (11008, 4096): 3 * 32}
+    ours = training = 0
+    for shape, count in layers.items():
+        with FlopCounterMode(display=False) as counter:
+            make_isotropic([matrix := torch.empty(shape, device="meta")])
+        assert newton_schulz.uses_half(matrix)
+        ours += count * counter.get_total_flops()
+        training += count * 6 * matrix.numel() * 4096 * 16  # 16 steps of 4,096 tokens
+    assert ours <= 0.05 * 2 * training  # training reaches half of the rate of large products
