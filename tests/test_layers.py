@@ -18,7 +18,7 @@ _command _earlier _utils
 """
 LAYERS = """
 _command _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity _earlier _utils/random
-_utils/tensors _utils/probe _utils/later _utils/memory _utils/units _utils/__init__ limits files tools
+_utils/tensors _utils/probe _utils/later _utils/memory _utils/units _utils/ownership _utils/__init__ limits files tools
 comm topology schedules what layouts slots pace compress optim outer apply combine transport
 ladder corrections _plan_checks plan plans
 engine simulate engine/forecast privacy/audit lowrank

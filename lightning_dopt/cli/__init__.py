@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import warnings
 from collections.abc import Callable, Sequence
@@ -12,6 +11,7 @@ from lightning_dopt.cli.chat import chat
 from lightning_dopt.cli.data import data
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.cli.export import export
+from lightning_dopt.cli.own_code import add_working_directory
 from lightning_dopt.cli.parsers import one_line
 from lightning_dopt.cli.report import report
 from lightning_dopt.cli.simulate import simulate, spread
@@ -49,8 +49,7 @@ def run(arguments: Sequence[str] | None = None) -> None:
         BadInputError: the command cannot be run as requested.
     """
     command, *words = sys.argv[1:] if arguments is None else arguments
-    if os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())  # class paths such as recipes.llm.ByteGPT
+    add_working_directory(words)
     recipe_imports.install()
     check_words(words)
     if command in LIGHTNING:

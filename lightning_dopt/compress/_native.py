@@ -12,7 +12,6 @@ import logging
 import os
 import platform
 import shutil
-import stat
 import subprocess
 import tempfile
 import threading
@@ -22,6 +21,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+
+from lightning_dopt._utils.ownership import is_private
 
 SOURCE = Path(__file__).with_name("_loops.c")
 LEAST = 1 << 14
@@ -59,9 +60,7 @@ def _load() -> None:
 
 def _is_own(path: Path) -> bool:
     """Whether no other user can have written a file, or can replace it: the cache directory may be shared."""
-    if os.name != "posix":
-        return False
-    return all(s.st_uid == os.getuid() and not s.st_mode & stat.S_IWOTH for s in (path.stat(), path.parent.stat()))
+    return is_private(path) and is_private(path.parent)
 
 
 @cache
@@ -70,7 +69,7 @@ def library() -> Path:
     kind = f"{platform.system()}-{platform.machine()}-{torch.backends.cpu.get_cpu_capability()}"
     digest = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:16]
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return Path(home, "lightning_dopt", f"loops-{digest}-{kind.replace(' ', '_')}.so")
+    return Path(home, "lightning_dopt", "loops", f"{digest}-{kind.replace(' ', '_')}.so")
 
 
 def build() -> None:
@@ -82,11 +81,12 @@ def build() -> None:
     if capability.startswith("AVX"):
         options.append("-mavx2")
     try:
-        library().parent.mkdir(parents=True, exist_ok=True)
+        library().parent.mkdir(0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=library().parent) as folder:
             made = Path(folder, "loops.so")
             command = [compiler, *options, str(SOURCE), "-o", str(made), "-lm"]
             subprocess.run(command, check=True, capture_output=True)
+            made.chmod(0o700)
             made.replace(library())  # other ranks build it, too
     except (OSError, subprocess.CalledProcessError):
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from unittest import mock
 
 import pytest
@@ -28,7 +29,9 @@ def test_workers_get_the_visible_gpus_in_turn(monkeypatch):
 
 
 @pytest.mark.skipif(os.name != "posix", reason="the loops are built on POSIX only")
-@pytest.mark.parametrize(("own", "mode", "loads"), [(True, 0o755, True), (False, 0o755, False), (True, 0o777, False)])
+@pytest.mark.parametrize(
+    ("own", "mode", "loads"), [(True, 0o755, True), (False, 0o755, False), (True, 0o777, False), (True, 0o775, False)]
+)
 def test_a_library_that_another_user_could_have_written_is_not_loaded(own, mode, loads, tmp_path, monkeypatch):
     (tmp_path / "loops.so").touch(0o755)
     tmp_path.chmod(mode)
@@ -38,3 +41,17 @@ def test_a_library_that_another_user_could_have_written_is_not_loaded(own, mode,
         _native._load()
     assert load.called == loads
     assert (_native._state["library"] is not None) == loads
+
+
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+def test_the_library_is_built_for_its_user_alone_whatever_the_umask(tmp_path, monkeypatch):
+    monkeypatch.setattr(_native, "library", lambda: tmp_path / "cache" / "loops.so")
+    monkeypatch.setattr(_native, "_state", {})
+    before = os.umask(0o002)
+    try:
+        _native.build()
+    finally:
+        os.umask(before)
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*")} == {0o700}
+    _native._load()
+    assert _native._state["library"] is not None
