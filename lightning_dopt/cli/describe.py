@@ -15,6 +15,8 @@ from lightning_dopt.cli.large_runs import LEFT_OUT, QUICK, events, formula_inste
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.comm import Link
 from lightning_dopt.engine.forecast import Forecast, forecast
+from lightning_dopt.engine.forecast.closed_form import on_rung
+from lightning_dopt.ladder import RUNGS
 from lightning_dopt.plan import Plan, Sync
 
 
@@ -33,13 +35,17 @@ def description(asked: Request) -> str:
     plan, shapes, n, steps = asked.plan, asked.model.shapes, asked.given.n, asked.given.steps
     link = Link(asked.given.mbit, asked.given.ms)
     formula = formula_instead(asked, link)
+    adapts = plan.fit_link and n > 1
+    running = on_rung(plan, RUNGS[0]) if adapts else plan
     cost = None
     if formula is None or events(plan, n, shapes, 1, False) <= QUICK:  # one step shows memory and transports
         cost = forecast(plan, n, shapes, steps if formula is None else 1, link, buffers=asked.model.buffers)
     method = listing.methods()[asked.name]
     lines = [f"{asked.name}: {method.title}", method.papers]
     lines += ["", *_options(plans.published()[asked.name], asked.options)]
-    for label, sync in zip(plan.labels(), plan, strict=True):
+    if adapts:
+        lines += ["", "A run begins with these syncs. Their schedule, delay and codec then follow the link."]
+    for label, sync in zip(running.labels(), running, strict=True):
         lines += ["", f"sync '{label}'", *_fields(sync)]
         lines += _ways(cost.transports.get(label, {}), cost.reasons.get(label, "")) if cost else []
     if plan.corrections:

@@ -72,7 +72,10 @@ def by_hand(n, momentum, sends, overlap=None):
         k, codec, ramp = order[turn % 4], codec_of(sends[step]), min(1, (turn // 4 + 1) / 16)
         changes, level = anchor[k] - x[:, k], anchor[k] - x[:, k]
         make_isotropic(list(level))
-        changes = changes.lerp(level, 0.5 + ramp / 2) * ((1 - ramp) / 0.7 + ramp)
+        changes = changes.lerp(level, 0.5 + ramp / 2)
+        row_norms = changes.square().sum(2, keepdim=True).mean(1, keepdim=True).sqrt()
+        gains = (0.2 / row_norms).clamp(1.0, (1 - 0.3 * ramp) / (1 - 0.7 * ramp))
+        changes *= gains * (1 - 0.7 * ramp) / 0.7
         error[:, k] = codec.decay * error[:, k] + changes
         messages = torch.stack([codec.codec.roundtrip(own) for own in error[:, k]])
         error[:, k] -= messages

@@ -67,9 +67,11 @@ def test_it_equals_the_rule_by_hand_through_the_ramp_and_beyond(kind, n, steps, 
 @pytest.mark.parametrize(("kind", "bits", "factor"), [("adam", 1, 1.3), ("adam", 4, 1.0), ("sgd", 1, 1.0)])
 def test_signs_count_for_more_with_adam(kind, bits, factor):
     lane = simulation(kind, 2, 1, codec_of(bits)).run(16).engines[0].runners[0].lanes[0]
-    assert lane.sync.shaping(lane.optimizer, kind) == pytest.approx(
+    assert lane.sync.outer.shaping(lane.optimizer, kind, 1, bits == 1) == pytest.approx(
         (factor, 1.0, 0.51 / factor if kind == "adam" else 1)
     )
+    lane.sync.shape({"bias": (change := torch.ones(1))}, lane.sender, lane.optimizer)
+    assert float(change) == pytest.approx(factor)
 
 
 @pytest.mark.parametrize(

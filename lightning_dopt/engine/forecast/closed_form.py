@@ -71,7 +71,7 @@ def closed_form(
     step = float(step_seconds) if isinstance(step_seconds, (int, float)) else max(step_seconds)
     if plan.fit_link and n > 1:
         rung = settled(plan, n, shapes, common, step)
-        return None if rung is None else closed_form(_on_rung(plan, rung), n, shapes, link, step_seconds)
+        return None if rung is None else closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
     nbytes, waiting, busy = torch.zeros(1, dtype=torch.float64), 0.0, 0.0
     for sync in plan:
         rate = sync.when.rate
@@ -104,7 +104,7 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
         return RUNGS[0]
     phases: dict[int, list[float]] = {}
     for bits in BITS:
-        each = [_messages(sync, n, shapes, link) for sync in _on_rung(plan, Rung(2, bits))]
+        each = [_messages(sync, n, shapes, link) for sync in on_rung(plan, Rung(2, bits))]
         if None in each:
             return None
         phases[bits] = max((spans for messages in each for _, spans in messages or ()), key=sum, default=[0.0])
@@ -112,7 +112,7 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
     return next((rung for rung in RUNGS if excess(rung, samples[rung.bits], len(phases[rung.bits])) <= 0.0), RUNGS[-1])
 
 
-def _on_rung(plan: Plan, rung: Rung) -> Plan:
+def on_rung(plan: Plan, rung: Rung) -> Plan:
     """Return a plan with ``fit_link`` as it runs on a rung, with fragments of about the same sizes."""
     last, period = plan.syncs[-1], FRAGMENTS * rung.turn
     common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.overlap, last.apply.merge)}

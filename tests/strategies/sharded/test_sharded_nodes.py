@@ -134,7 +134,7 @@ def test_two_nodes_equal_two_replicas() -> None:
     assert found["demo"][1] == STEPS * sum(map(DCTTopK(2 / 16, 4, least=2).payload_bytes, shapes))
 
 
-def test_a_vocabulary_is_known_by_its_whole_shape() -> None:
+def test_a_vocabulary_is_known_by_its_module_and_its_whole_shape() -> None:
     def job(rank: int) -> Any:
         mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("nodes", "data_parallel"))
         net = torch.nn.Sequential(torch.nn.Embedding(30_000, 2), torch.nn.Linear(2, 2))
@@ -142,9 +142,10 @@ def test_a_vocabulary_is_known_by_its_whole_shape() -> None:
         world = ProcessGroupWorld(group=mesh.get_group("nodes"))
         engine = ShardEngine(plans.slow_link(8), net, world, optimizers=[adam(net.parameters())])
         engine.close()
-        return engine.runners[0].lanes[0].vocabularies
+        sender = engine.runners[0].lanes[0].sender
+        return sender.roles, sender.shapes["0.weight"]
 
-    assert on_ranks(job, 2) == [{"0.weight"}] * 2
+    assert on_ranks(job, 2) == [({"0.weight": "table"}, (30_000, 2))] * 2
 
 
 @pytest.mark.parametrize(("name", "label"), [("demo", "gradients"), ("diloco", "parameters")])

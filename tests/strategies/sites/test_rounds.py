@@ -12,7 +12,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt.outer import ScaledNesterov
+from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, shaping
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, HubSimulation, LocalSteps, StepWeights
 from lightning_dopt.strategies.sites.runtime import closing, trees
 from lightning_dopt.strategies.sites.runtime.client import Checksum
@@ -93,20 +93,19 @@ def test_three_sites_equal_the_simulation_bit_for_bit(name):
 
 
 @pytest.mark.parametrize("isotropic", [True, False])
-def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic):
+@pytest.mark.parametrize("outer", [ScaledNesterov(), BoundedNesterov(), BoundedNesterov(roles={"tokens": "table"})])
+def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic, outer, monkeypatch):
     def tensors():
         return start({"tokens": (30_000, 2), "h.0.w": (8, 6)})
 
-    def like_adam(parameters, lr):
-        return torch.optim.SGD([{"params": parameters, "eps": 0.0}], lr)
-
-    plan = dopt.Plan([dopt.Sync(dopt.Every(2), outer=ScaledNesterov(), isotropic=isotropic)])
+    monkeypatch.setattr(shaping, "inner_kind", lambda _: "adam")  # virtual sites can only take steps of SGD
+    plan = dopt.Plan([dopt.Sync(dopt.Every(2), outer=outer, isotropic=isotropic)])
     run = Run(plan, 8, tensors=tensors, piece_elements=1 << 14)
     for fragment in run.layout.fragments:
-        fragment.inner = "adam"
+        fragment.sender = outer.sender(shaping.Sender.of(tensors(), (), None))
     kept = anchors_at(run, 7)
     run_virtually(run.together(2))
-    torch.testing.assert_close(kept, simulated(plan, 2, 7, tensors, like_adam))
+    torch.testing.assert_close(kept, simulated(plan, 2, 7, tensors))
 
 
 @pytest.mark.parametrize(

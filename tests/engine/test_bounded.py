@@ -1,0 +1,177 @@
+"""``BoundedNesterov`` against the rule written out, and against its limiting cases."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+
+import lightning_dopt as dopt
+from lightning_dopt._earlier.defaults import of_format
+from lightning_dopt.cli.describe import describe
+from lightning_dopt.engine import engine
+from lightning_dopt.ladder import codec_of
+from lightning_dopt.optim import Combined
+from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, bounded, roles_of
+from lightning_dopt.outer.inner import inner_kind
+from lightning_dopt.outer.newton_schulz import make_isotropic
+
+TARGETS = torch.randn(9, 4, 12, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+
+def simulation(plan, n=2, lr=0.01, names="w", optimizer=torch.optim.Adam):
+    def backward(rank, parameters, step):
+        for parameter, target in zip(parameters.values(), TARGETS[rank], strict=False):
+            parameter.grad = parameter.detach() - target
+
+    start = dict.fromkeys(names, TARGETS[0, 0] * 0)
+    return dopt.Simulation(plan, n, lambda _: start, backward, lambda parameters: optimizer(parameters, lr))
+
+
+def every(steps, outer, **options):
+    return dopt.Plan([dopt.Sync(dopt.Every(steps), outer=outer, **{"isotropic": True} | options)])
+
+
+@pytest.mark.parametrize("role", ["other", "table", "head"])
+def test_it_equals_the_rule_by_hand(role):
+    live = [TARGETS[0, 0] * 0 for _ in range(2)]
+    optimizers = [torch.optim.Adam([w], 0.01) for w in live]
+    shared, velocity, bounds = live[0].clone(), 0.0, set()
+    for round_ in range(1, 19):
+        ramp = min(1, round_ / 16)
+        momentum, mean = 0.7 * ramp, 0.0
+        for w, optimizer, target in zip(live, optimizers, TARGETS[:, 0], strict=False):
+            for _ in range(8):
+                w.grad = w - target
+                optimizer.step()
+            change = shared - w
+            if role != "table":
+                make_isotropic([change], 0.5 + ramp / 2, project=role == "head")
+            most = (1.7 - ramp) / (1 - momentum) if role == "other" else 1.7 - 0.5 * ramp
+            gain = min(most, max(1.0, 0.2 / float(change.square().sum(1).mean().sqrt())))
+            bounds.add(1.0 < gain < most)
+            mean = mean + gain * (1 - momentum) * change / 2
+        velocity = momentum * velocity + mean
+        shared = shared - mean - momentum * velocity
+        for w in live:
+            w.copy_(shared)
+    assert bounds == {True, False}
+    run = simulation(every(8, BoundedNesterov(roles={"w": role}))).run(18 * 8)
+    torch.testing.assert_close(run.stacked("w")[1], shared)
+
+
+class Muon(torch.optim.SGD):
+    """As the many copies of the first implementation, it has no option of its own."""
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "n", "steps", "codec", "lr"),
+    [
+        (torch.optim.Adam, 2, 16, codec_of(1), 0.7),
+        (torch.optim.Adam, 9, 2, None, 0.35),
+        (torch.optim.SGD, 4, 10, None, 0.7),
+        (Muon, 4, 2, None, 0.35),
+    ],
+)
+def test_small_changes_of_ordinary_layers_get_the_steps_of_scaled_nesterov(optimizer, n, steps, codec, lr):
+    ours, theirs = (
+        simulation(every(steps, outer, codec=codec), n, 1e-4, optimizer=optimizer).run(18 * steps).stacked("w")
+        for outer in (BoundedNesterov(), ScaledNesterov(lr))
+    )
+    torch.testing.assert_close(ours, theirs)
+
+
+@pytest.mark.parametrize(
+    ("role", "size", "gain"),
+    [("other", 0.01, 7 / 3), ("other", 0.1, 2.0), ("other", 5.0, 1.0), ("table", 0.01, 1.2), ("kernel", 0.08, 1.25)],
+)
+def test_the_gain_of_a_change_that_repeats(role, size, gain):
+    def backward(rank, parameters, step):
+        parameters["w"].grad = torch.full((3, 4, 1), -size)
+
+    plan = every(1, BoundedNesterov(round_steps=1, roles={"*": role}), isotropic=False)
+    run = dopt.Simulation(plan, 2, lambda _: {"w": torch.zeros(3, 4, 1)}, backward, lambda ps: torch.optim.SGD(ps, 1))
+    before = run.run(50).stacked("w").mean()
+    assert float(run.run(1).stacked("w").mean() - before) == pytest.approx(gain * size, rel=1e-3)
+
+
+def test_the_kind_of_the_optimizer_can_be_given():
+    given = simulation(every(2, BoundedNesterov(inner="muon")), 4, optimizer=torch.optim.SGD).run(12)
+    found = simulation(every(2, BoundedNesterov()), 4, optimizer=Muon).run(12)
+    assert torch.equal(given.stacked("w"), found.stacked("w"))
+
+
+def test_wrong_options_are_named():
+    with pytest.raises(ValueError, match=r"BoundedNesterov\(roles='embedding'\): must be one of 'table'"):
+        BoundedNesterov(roles={"w": "embedding"})
+    with pytest.raises(ValueError, match="without outer_lr"):
+        dopt.SlowLinkStrategy(outer=BoundedNesterov(), outer_lr=0.7)
+    with pytest.warns(UserWarning, match="'typo' matches no trained parameter"):
+        simulation(every(2, BoundedNesterov(roles={"typo": "table"})))
+
+
+def test_roles_come_from_modules_and_not_from_sizes():
+    layers = [nn.Embedding(7, 2), nn.EmbeddingBag(5, 2), nn.Linear(2, 40_000), nn.Conv1d(2, 2, 3), nn.Linear(2, 7)]
+    net = nn.Sequential(*layers)
+    prune.identity(net[3], "weight")
+    assert roles_of(net) == {"0.weight": "table", "1.weight": "table", "3.weight_orig": "kernel", "4.weight": "head"}
+    net[4].weight = net[0].weight
+    net.append(nn.Linear(7, 3))
+    assert roles_of(net) == {"0.weight": "head", "1.weight": "table", "3.weight_orig": "kernel"}
+
+
+def test_kinds_come_from_classes_and_from_what_they_wrap():
+    def made(name, base):
+        return type(name, (base,), {})([torch.zeros(2, 2, requires_grad=True)], 0.1)
+
+    assert inner_kind([made("AccordionSGD", torch.optim.SGD)]) == "sgd"
+    assert inner_kind([made("Accordion", torch.optim.Adam)]) == "adam"
+    assert inner_kind([made("Custom", Muon)]) == "muon"
+    assert inner_kind([Combined(made("Custom", Muon), made("Rest", torch.optim.Adam))]) == "muon"
+
+
+def test_the_sgd_of_bitsandbytes_is_no_adam():
+    optim = pytest.importorskip("bitsandbytes").optim
+    weights = [nn.Parameter(torch.zeros(4))]
+    assert inner_kind([optim.SGD8bit(weights, 0.1, momentum=0.9)]) == "sgd"
+    assert inner_kind([optim.AdamW8bit(weights)]) == "adam"
+
+
+def test_the_ranks_of_a_site_divide_the_matrices_and_get_the_same_result(monkeypatch):
+    def run():
+        seen.clear()
+        plan = dopt.plans.slow_link(4, fragments=1, within=2)
+        return simulation(plan, 4, names="wxyz").run(12), len(seen)
+
+    def counted(tensors, *arguments, **options):
+        seen.extend(tensors)
+        make_isotropic(tensors, *arguments, **options)
+
+    seen = []
+    monkeypatch.setattr(bounded, "make_isotropic", counted)
+    divided, half = run()
+    monkeypatch.setattr(engine, "equal_in_site", lambda *_: False)
+    repeated, whole = run()
+    assert whole == 2 * half == 3 * 4 * 4
+    for name in "wxyz":
+        torch.testing.assert_close(divided.stacked(name), repeated.stacked(name))
+
+
+@pytest.mark.parametrize(("options", "lr"), [({}, 0.7), ({"sync_every": 4}, 0.49)])
+def test_a_run_of_format_4_keeps_its_rule_through_two_resumes(options, lr):
+    plan = dopt.plans.slow_link(**options)
+    run = simulation(of_format(4, plan), names="wxyz")
+    stamp = {"format": 4, "defaults": 4}
+    for _ in range(2):
+        state = run.engines[0].state_dict() | stamp
+        run, stamp = simulation(plan, names="wxyz"), {}
+        with pytest.warns(UserWarning, match="continues as it began"):
+            run.engines[0].load_state_dict(state)
+        assert {runner.sync.outer for runner in run.engines[0].runners} == {ScaledNesterov(lr)}
+
+
+def test_dopt_describe_prints_the_syncs_that_run():
+    text = describe(["slow_link", "-n", "2"])
+    runners = simulation(dopt.plans.slow_link(), names="wxyz").engines[0].runners
+    assert text.count("sync '") == len(runners) == 4
+    for runner in runners:
+        assert text.count(repr(runner.sync.apply)) == text.count(repr(runner.sync.outer)) == 4
