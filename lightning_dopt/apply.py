@@ -20,6 +20,9 @@ class Merge(Part, ABC):
     needs_sent: bool = False
     """Whether the rule needs a copy of the live tensor from the time of sending."""
 
+    elementwise: bool = False
+    """Whether the rule may be called for one part of the tensors after the other, which saves memory."""
+
     @abstractmethod
     def __call__(self, live: Tensor, new: Tensor, sent: Tensor | None) -> None:
         """Write the merged value into ``live`` in place.
@@ -58,7 +61,7 @@ class Lerp(Merge):
 class Rebase(Merge):
     """Add local progress since sending to the result: ``live <- live + (new - live_at_send)``."""
 
-    needs_sent = True
+    needs_sent = elementwise = True
 
     def __call__(self, live: Tensor, new: Tensor, sent: Tensor | None) -> None:
         """See :class:`Merge`."""

@@ -13,7 +13,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
-from lightning_dopt.compress import E3M0, ErrorFeedback, Sign
+from lightning_dopt.compress import E3M0, BlockTopK, Compose, ErrorFeedback, Sign
 
 FRAGMENTS = 4
 TURNS = (2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
@@ -76,6 +76,14 @@ def codec_of(bits: int) -> ErrorFeedback:
     Signs leave out a third of the energy. Sent in full a round later, that much old change costs more than it brings.
     """
     return ErrorFeedback(E3M0()) if bits == 4 else ErrorFeedback(Sign(512), decay=0.5)
+
+
+def sparse_codec() -> ErrorFeedback:
+    """Return the codec that spends one bit per parameter on weights of 16 bits: the largest ninth, with sign and position.
+
+    At a fine-tuning rate, most steps of such weights are rounded away. Signs would spread the few that remain over all elements.
+    """
+    return ErrorFeedback(Compose(BlockTopK(1 / 9, 256), Sign(64)), decay=0.5)
 
 
 class Sample(NamedTuple):

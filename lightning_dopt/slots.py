@@ -102,6 +102,12 @@ def distinct(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def mostly_16_bits(weights: Collection[Tensor]) -> bool:
+    """Return whether more than half of all elements are in bfloat16 or float16."""
+    narrow = sum(tensor.numel() for tensor in weights if tensor.itemsize == 2)
+    return 2 * narrow > sum(tensor.numel() for tensor in weights)
+
+
 FIRST_BUCKET = 2**20
 """Size in bytes of the bucket that backward completes first."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
+from collections.abc import Mapping
 from typing import Any, TypeVar, cast
 
 from lightning_dopt._earlier import formats, table
@@ -39,6 +40,16 @@ def _of_format_4(plan: Any) -> Any:
             lr = round(0.7 * min(1.0, (sync.when.period or 1) / 8) ** 0.5, 2)
             sync.outer = resolve("outer:ScaledNesterov")(lr)
     return earlier
+
+
+def began_in(state: Mapping[str, Any]) -> int:
+    """Return the format in which the run of an engine's state began; 4 stands for all that did not store it."""
+    return int(state.get("began", 4))
+
+
+def suits_large_models(began: int) -> bool:
+    """Return whether a run may avoid means in float32, and adapts its messages to weights of 16 bits."""
+    return began > 4
 
 
 def _of_format_3(plan: Any) -> Any:

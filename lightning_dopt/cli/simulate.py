@@ -8,16 +8,21 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import NormalDist
 
+import torch
+
 from lightning_dopt._utils.units import as_bytes, as_seconds, model_size
 from lightning_dopt.cli.adapters import adapters, add_adapters
 from lightning_dopt.cli.large_runs import LEFT_OUT, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
+from lightning_dopt.cli.named_model import add_named_model, named_model, needs, wants_needs
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.cli.store import add_store, simulate_store
 from lightning_dopt.comm import Link
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
+from lightning_dopt.engine.forecast.means import site_size
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.topology import Complete, Hierarchical
 from lightning_dopt.what import Gradients
 from lightning_dopt_command import BadInputError
 
@@ -28,8 +33,14 @@ def simulate(arguments: Sequence[str]) -> str:
     _add_options(parser)
     add_store(parser)
     add_adapters(parser)
+    add_named_model(parser)
     asked = request(name, parser, arguments[1:])
-    model, memory = adapters(asked.model, asked.given)
+    given = asked.given
+    model, memory = named_model(asked.model, given), list[str]()
+    if given.model_name is None or not given.lora:
+        model, memory = adapters(model, given)
+    if memory and given.memory is not None:
+        raise BadInputError("--memory with --lora: needs --model_name instead of --parameters")
     asked = replace(asked, model=model)
     costs = simulate_store(asked.plan, model.shapes, asked.given) if asked.given.store else comparison(asked)
     return "\n".join([costs, *memory])
@@ -65,21 +76,49 @@ def comparison(asked: Request) -> str:
     links, seconds = _links(asked), spread(asked.given.step_seconds, _share(asked, "spread"), n)
     link = links[0] if len(links) == 1 else links
     model = asked.model
+    dtype, gradients = getattr(torch, asked.given.dtype), model.shapes
+    if dtype == torch.bfloat16:  # DDP sends the type of the weights, which equals half as many numbers in float32
+        gradients = {name: (math.ceil(math.prod(shape) / 2),) for name, shape in gradients.items()}
     # One message: buckets overlap with backward, which the virtual clock does not model, so their latencies would be unfair.
     plain = Plan([Sync(what=Gradients(bucket_mb=0))])
+    site = site_size(asked.plan)
+    has_sites = 1 < site < n
+    if has_sites:
+        plain = Plan([Sync(what=Gradients(bucket_mb=0), topology=Hierarchical(site, Complete()))])
     head = f"{model_size(model.shapes)}, {n} ranks, {steps} steps of {_span(seconds)}, {_speed(links)}"
     formula = formula_instead(asked, link, seconds, plain)
     if formula is not None:
-        of_every = closed_form(plain, n, model.shapes, link, seconds)
+        of_every = closed_form(plain, n, gradients, link, seconds)
         assert of_every is not None
-        return "\n".join([head, "", *_by_formula(asked.name, steps, formula, of_every, _alone(n, steps, seconds))])
-    every = forecast(plain, n, model.shapes, steps, link, seconds, model.buffers)
+        lines = [head, "", *_by_formula(asked.name, steps, formula, of_every, _alone(n, steps, seconds))]
+        if wants_needs(asked.given):
+            lines += needs(forecast(asked.plan, n, model.shapes, 1, dtype=dtype), model.shapes, asked.given)
+        return "\n".join(lines)
+    every = forecast(plain, n, gradients, steps, link, seconds, model.buffers, inside_sites=not has_sites)
     rate = None if lr is None else lambda t: 0.5 * lr * (1.0 + math.cos(math.pi * t / steps))
     validate_every = asked.given.get("validate_every", 0)
     mine = forecast(
-        asked.plan, n, model.shapes, steps, link, seconds, model.buffers, lr=rate, validate_every=validate_every
+        asked.plan,
+        n,
+        model.shapes,
+        steps,
+        link,
+        seconds,
+        model.buffers,
+        dtype,
+        rate,
+        validate_every=validate_every,
+        evaluate="auto",
+        inside_sites=not has_sites,
     )
     lines = [head, "", *_table(asked.name, mine, every), *_alone(n, steps, seconds)]
+    if has_sites:
+        lines += [
+            "",
+            f"only bytes between sites count; each of a site's {site} ranks sends so many, at the given bandwidth",
+        ]
+    if wants_needs(asked.given):
+        lines += needs(mine, model.shapes, asked.given)
     if mine.rung is not None:
         lines += ["", f"{asked.name} ends with {mine.rung}"]
     formula = closed_form(asked.plan, n, model.shapes, link, seconds) if not model.buffers and lr is None else None

@@ -6,12 +6,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
+
+from lightning_dopt import plans
 from lightning_dopt.cli import names
+from lightning_dopt.cli.hints import hide_hints_about, without_hints
 from lightning_dopt.cli.methods import add_run, model_and_options
+from lightning_dopt.cli.named_model import add_named_model, named_model, needs
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.store import add_store, tune_store
 from lightning_dopt.cli.training import DoptCLI
 from lightning_dopt.comm import Link
+from lightning_dopt.engine.forecast import Shapes, forecast
 from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer
 from lightning_dopt.strategies.planned.measurement import Measurement, SilenceCallbacks
 from lightning_dopt.strategies.planned.planner import choose, report
@@ -20,13 +26,16 @@ from lightning_dopt_command import BadInputError
 
 FILE = "planned.yaml"
 """Where ``dopt tune -c`` writes its choice."""
+FOLLOWED = 20_000
+"""Most steps that are forecast one by one."""
 
 
 def tune(arguments: Sequence[str]) -> str:
     """``dopt tune``: from numbers, or with ``-c`` from measurements."""
     words = names.options(arguments)
     if any(word == "-c" or word.startswith(("-c=", "--config")) for word in words):
-        return _measured(arguments)
+        with without_hints():
+            return _measured(arguments)
     parser = OneLine(
         prog="dopt tune",
         description="Choose a method for a link, a model and a run. Trains nothing. With -c FILE.yaml, a file of `dopt fit`, it "
@@ -37,6 +46,7 @@ def tune(arguments: Sequence[str]) -> str:
     _add_facts(parser)
     add_store(parser)
     model, given = model_and_options(parser, parser.parse_args(words))
+    model = named_model(model, given)
     if given.store:
         return tune_store(model.shapes, given)
     link = Link(given.mbit or 0.0, given.ms or 0.0)
@@ -56,8 +66,30 @@ def tune(arguments: Sequence[str]) -> str:
         copy_speed=COPY_SPEEDS[given.device],
         memory=given.memory,
         other_memory=given.other_memory or 0,
+        dtype=getattr(torch, given.dtype),
+        offloads=given.device == "gpu",
     )
-    return report(choice)
+    if given.model_name is None:
+        return report(choice)
+    return "\n".join([report(choice), *_default_run(model.shapes, link, step_seconds, given)])
+
+
+def _default_run(shapes: Shapes, link: Link, step_seconds: float, given: Any) -> list[str]:
+    """Describe what ``slow_link`` needs without options. A node counts as one rank."""
+    steps = min(given.steps, FOLLOWED)
+    every = min(filter(None, (given.validate_every, given.save_every)), default=0)
+    cost = forecast(
+        plans.slow_link(),
+        given.n // given.within,
+        shapes,
+        steps,
+        link,
+        step_seconds,
+        dtype=getattr(torch, given.dtype),
+        validate_every=every,
+        evaluate="auto",
+    )
+    return ["", f"strategy='slow_link', in {steps} steps:", *needs(cost, shapes, given)]
 
 
 def _add_facts(parser: Any) -> None:
@@ -66,8 +98,7 @@ def _add_facts(parser: Any) -> None:
     parser.add_argument("--validate_every", type=int, default=0, help="optimizer steps between two validations")
     parser.add_argument("--save_every", type=int, default=0, help="optimizer steps between two checkpoints")
     parser.add_argument("--device", choices=list(COPY_SPEEDS), default="gpu", help="sets the speed of encoding")
-    parser.add_argument("--memory", type=count, help="bytes of memory of a rank's device, such as 24G")
-    parser.add_argument("--other_memory", type=count, help="bytes of it for frozen weights and activations")
+    add_named_model(parser)
 
 
 def _add_options(parser: Any) -> None:
@@ -111,8 +142,11 @@ class _Tune(DoptCLI):
     def instantiate_trainer(self, **options: Any) -> Trainer:
         """Replace the strategy and the loggers of the configuration."""
         given = self.config_init[self.subcommand]
+        hide_hints_about(self.model, self._words)
         link = None if given.mbit is None and given.ms is None else Link(given.mbit or 0.0, given.ms or 0.0)
         known = {name: given[name] for name in ("prefer", "max_loss", "steps", "step_seconds")}
         strategy = Measurement(**known, link=link, pretrained=given.pretrained or None)
         given.ckpt_path = None  # a resumed run would measure nothing
-        return super().instantiate_trainer(strategy=strategy, logger=DummyLogger(), num_sanity_val_steps=0, **options)
+        return super().instantiate_trainer(
+            strategy=strategy, logger=DummyLogger(), num_sanity_val_steps=0, enable_model_summary=False, **options
+        )

@@ -28,6 +28,14 @@ def device_backend(group: dist.ProcessGroup | None = None) -> str | None:
     return next((entry for entry in entries if not entry.startswith("cpu:") and not entry.endswith(":gloo")), None)
 
 
+def fastest_backend(device: torch.device) -> str:
+    """Return the backend for devices with fast links between them: NCCL for CUDA, or gloo where torch has no other."""
+    backend = dist.Backend.default_device_backend_map.get(device.type, "gloo")
+    if device.type == "cuda" and not dist.is_nccl_available():  # Windows
+        return "gloo"
+    return backend
+
+
 @contextmanager
 def unsplit(backend: str | None = None) -> Iterator[None]:
     """Within the block, create groups with ``backend``; ``None`` means that of the default group.

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from lightning_dopt.comm import groups
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
-from lightning_dopt.comm.host import on_host, to_host
+from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
 from lightning_dopt.comm.ledger import SENT_AT_ONCE, all_gather_bytes, all_reduce_bytes, flag_bytes
 from lightning_dopt.comm.link import LinkClock
@@ -81,6 +81,8 @@ class ProcessGroupWorld(PointToPoint):
             ``leave_out``.
     """
 
+    site_backend: str | None = None
+    """The backend inside sites, if it is not that between them."""
     closed = False
     """Whether :meth:`close` was called."""
 
@@ -142,7 +144,10 @@ class ProcessGroupWorld(PointToPoint):
             raise ValueError(
                 "ProcessGroupWorld: sites need all processes and on_lost_peer='end' without patience; use topology=Complete()"
             )
-        backend = dist.get_backend(self.group)
+        backend: str = dist.get_backend(self.group)
+        are_sites = all(len(row) > 1 and row[-1] - row[0] == len(row) - 1 for row in rows)
+        if are_sites and self.site_backend is not None:
+            backend = self.site_backend
         made = [_new_group(list(row), self.timeout, backend) for row in rows]  # torch needs all ranks for each group
         own = made[next(k for k, row in enumerate(rows) if self.rank in row)]
         assert isinstance(own, dist.ProcessGroup)
@@ -333,9 +338,11 @@ class ProcessGroupWorld(PointToPoint):
         self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
     ) -> Pending:
         """See :meth:`World.gather_messages`. Large ones go from rank to rank: gloo's all-gather holds all rows twice."""
-        direct = self.size > 1 and self.links is None and self._sends_directly and on_host(payload)
+        direct = self.size > 1 and self.links is None and self._sends_directly
         if not direct or payload.nbytes < _LARGE:
             return self.all_gather(payload, label)
+        if not on_host(payload):
+            return self._gather_by_host(payload, label)
         self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size), 0, self.size - 1)
         others = [(self.rank + k) % self.size for k in range(1, self.size)]  # no two ranks begin with the same one
         got, tag = boxes(dict.fromkeys(others, payload.nbytes)), self.next_tag()
@@ -347,6 +354,17 @@ class ProcessGroupWorld(PointToPoint):
 
         seconds = self.clock.link.all_gather(payload.nbytes, self.size) if self.clock is not None else 0.0
         return self._start(start, lambda: rows, label, "some rank", seconds, tuple(rows))
+
+    def _gather_by_host(self, payload: Tensor, label: str) -> Pending:
+        """Gather in pinned memory. The device has no work queued meanwhile, so code that synchronizes it does not wait."""
+
+        def boxes(lengths: Mapping[int, int]) -> dict[int, Tensor]:
+            return {j: host_buffer(payload) for j in lengths}
+
+        def back(rows: list[Tensor]) -> list[Tensor]:
+            return [payload if j == self.rank else row.to(payload.device) for j, row in enumerate(rows)]
+
+        return PendingCopy(self.gather_messages(to_host(payload), label, boxes), back)
 
     def _gather(self, payload: Tensor, label: str) -> Pending:
         out = torch.empty((self.size, *payload.shape), dtype=payload.dtype, device=payload.device)

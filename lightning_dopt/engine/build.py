@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import copy
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import torch
@@ -18,6 +19,7 @@ from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.ladder import codec_of, sparse_codec
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.topology import Complete, Sites
@@ -35,9 +37,10 @@ class Builder:
         corrections: The plan's corrections, bound to this replica.
         groups: Names of parameters by optimizer.
         buffers: The module's buffers.
-        offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
+        storage: How the syncs of each slot keep their anchors, outer optimizers and error memories.
         prefix: Put before the labels of the syncs.
         halves: Whether each sync of parameters gets two runners, with half of its tensors each.
+        half_precision: Whether messages suit weights of 16 bits: one bit is spent sparsely, and gradients are summed as they are.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -57,20 +60,29 @@ class Builder:
         corrections: Sequence[BoundCorrection],
         groups: Sequence[Sequence[str]],
         buffers: FlatBuffers,
-        offload: bool,
+        storage: Callable[[str], Storage],
         prefix: str,
         halves: bool = False,
+        half_precision: bool = False,
     ) -> None:
         self.plan, self.world, self.flat, self.context = plan, world, flat, context
         self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
         self.prefix, self.halves = prefix, halves
-        self.storage = Storage(offload, None if plan.state_dtype == "float32" else getattr(torch, plan.state_dtype))
+        self.storage, self.half_precision = storage, half_precision
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
         self.runners: list[SyncRunner] = []
         self.between: list[SyncRunner] = []
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):
-            self._add(index, sync, prefix + label)
+            self._add(index, self._suited(sync), prefix + label)
+
+    def _suited(self, sync: Sync) -> Sync:
+        """Return a sync with the codec that suits the type of the weights."""
+        if not (self.half_precision and sync.isotropic and sync.codec == codec_of(1)):
+            return sync
+        sparse = copy.copy(sync)
+        sparse.codec = sparse_codec()
+        return sparse
 
     def _add(self, index: int, sync: Sync, label: str) -> None:
         """Make the runner of a sync, and put it where it belongs in a step."""
@@ -116,13 +128,22 @@ class Builder:
         self, sync: Sync, label: str, lanes: list[Lane], channels: list[Channel], corrections: list[BoundCorrection]
     ) -> SyncRunner:
         runners = [
-            self.lane_class(sync, lane, channel, corrections, self.context.lr, self.storage, self._site(sync))
+            self.lane_class(
+                sync,
+                lane,
+                channel,
+                corrections,
+                self.context.lr,
+                self.storage(sync.what.slot),
+                self._site(sync),
+            )
             for lane, channel in zip(lanes, channels, strict=True)
         ]
         return SyncRunner(sync, label, runners)
 
     def replace_sync(self, runner: SyncRunner, sync: Sync) -> None:
         """Let a runner continue with another sync, see :meth:`LaneRunner.replace_sync`. Anchors and residuals stay."""
+        sync = self._suited(sync)
         for lane in runner.lanes:
             channel = old = lane.channel
             if sync.codec != lane.sync.codec:
@@ -172,6 +193,10 @@ class Builder:
         else:
             size = sync.what.bucket_mb * 1e6
             copies = [FlatGradients(parameters, part) for lane in lanes for part in buckets(lane, size)]
+        for bucket in copies:
+            # As DDP does: a copy in float32 would take twice the memory of the gradients. A sum in float16 could overflow.
+            if self.half_precision and sync.codec.exact and bucket.lane.live.dtype == torch.bfloat16:
+                bucket.lane.message_dtype = torch.bfloat16
         runner = self._runner(index, sync, label, [c.lane for c in copies])
         on_nonfinite = self.plan.nonfinite(self.world.size)
         only = sum(other.what.slot == "gradients" for other in self.plan) == 1

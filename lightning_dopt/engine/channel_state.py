@@ -43,6 +43,13 @@ class ChannelState:
             if tensor.device == self.device and (kept := storage.kept(tensor, narrow)) is not tensor:
                 self.memory[name], self.works_in[name] = kept, tensor.dtype
 
+    def move(self, storage: Storage) -> None:
+        """Move the vectors that :meth:`stow` has offloaded to another storage of the same type."""
+        for name, dtype in list(self.works_in.items()):
+            moved = self.memory[name] = storage.placed(self.memory[name], self.device)
+            if moved.device == self.device and moved.dtype == dtype:
+                del self.works_in[name]
+
     def fetch(self) -> Tensors:
         """Return the memory as a message uses it: itself, or copies that :meth:`put_back` takes."""
         if not self.works_in:

@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.combine import Mixing
-from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.comm.world import Comm, Pending, World
+from lightning_dopt.engine.storage import parts
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan
 from lightning_dopt.slots import FlatTensors, Lane
@@ -45,6 +46,8 @@ class Drift:
         self.in_parameters = self._active and means and not private and not plan.compare_every
         """Whether parameters are watched. With ``compare_every`` the user has asked for an error instead."""
         self._warned = False
+        self._extremes: dict[str, Pending | Tensor] = {}
+        """For each delayed sync, the comparison that has left with its last message."""
 
     def in_anchors(self, runner: SyncRunner) -> bool:
         """Whether a sync has anchors that are equal on all ranks, and are moved by more than elementwise arithmetic."""
@@ -56,10 +59,32 @@ class Drift:
         return equal and not (sync.codec.exact and (sync.outer is None or sync.outer.sharded))
 
     def anchors(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """Unite the anchors of a sync if they have drifted. Each replica keeps its change since its anchor."""
-        pairs = [(lane.anchor, lane.lane.live) for lane in runner.lanes if lane.anchor is not None]
-        if (yield from self._apart([anchor for anchor, _ in pairs], f"step {step}, sync '{runner.label}': anchors")):
-            for anchor, live in pairs:
+        """Unite the anchors of a sync if they have drifted. It waits for the other ranks."""
+        extremes = yield self._compare(_anchors(runner))
+        yield from self._unite(runner, extremes, step)
+
+    def anchors_later(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Before a delayed send, act on the comparison of the round before, which has long arrived, and start the next."""
+        extremes = self._extremes.pop(runner.label, None)
+        if isinstance(extremes, Pending):
+            extremes = yield extremes
+        if isinstance(extremes, Tensor):
+            yield from self._unite(runner, extremes, step)
+        self._extremes[runner.label] = self._compare(_anchors(runner))
+
+    def land(self) -> Comm[None]:
+        """Wait for the comparisons in flight, without acting on them."""
+        for label, extremes in self._extremes.items():
+            if isinstance(extremes, Pending):
+                self._extremes[label] = yield extremes
+
+    def _unite(self, runner: SyncRunner, extremes: Tensor, step: int) -> Comm[None]:
+        """Average anchors that are apart. Each replica keeps its change since its anchor."""
+        if not self._apart(extremes, f"step {step}, sync '{runner.label}': anchors"):
+            return
+        for lane in runner.lanes:
+            assert lane.anchor is not None
+            for anchor, live in parts(lane.anchor, lane.lane.live):
                 mean = yield from self._mean(anchor.to(live.device, copy=True))  # a copy: the sum is in place
                 live.add_(mean - anchor.to(live.device))
                 anchor.copy_(mean)
@@ -70,17 +95,21 @@ class Drift:
             return
         lanes: list[Lane] = self.flat.select(names)
         with self.flat.gathered():
-            if (yield from self._apart([lane.live for lane in lanes], f"step {step}: parameters")):
+            extremes = yield self._compare([lane.live for lane in lanes])
+            if self._apart(extremes, f"step {step}: parameters"):
                 for lane in lanes:
                     lane.live.copy_((yield from self._mean(lane.live.to(lane.message_dtype, copy=True))))
 
-    def _apart(self, vectors: Sequence[Tensor], what: str) -> Comm[bool]:
-        """Whether ranks differ by more than :data:`LIMIT`; the same on all ranks. Waits for the accelerator."""
+    def _compare(self, vectors: Sequence[Tensor]) -> Pending:
+        """Start to find the extremes of a sample over all ranks."""
         device = self.flat.lanes[0].live.device
         # The stride is odd: a multiple of a matrix's width, usually an even number, would sample one column.
         sample = torch.cat([v[:: (len(v) // _SAMPLE) | 1].to(device, torch.float32) for v in vectors])
         # Largest and smallest at once.
-        extremes = yield self.world.all_reduce_max(torch.stack([sample, -sample]), _LABEL)
+        return self.world.all_reduce_max(torch.stack([sample, -sample]), _LABEL)
+
+    def _apart(self, extremes: Tensor, what: str) -> bool:
+        """Whether ranks differ by more than :data:`LIMIT`; the same on all ranks. Waits for the accelerator."""
         largest, negated_smallest = extremes.cpu().double()
         distance, norm = float((largest + negated_smallest).norm()), float(largest.norm())
         if not distance > LIMIT * norm:  # also for NaN, which averaging cannot mend
@@ -97,3 +126,7 @@ class Drift:
     def _mean(self, value: Tensor) -> Comm[Tensor]:
         total: Tensor = yield self.world.all_reduce(value, _LABEL, overhead=True)
         return total.div_(self.world.size)
+
+
+def _anchors(runner: SyncRunner) -> list[Tensor]:
+    return [lane.anchor for lane in runner.lanes if lane.anchor is not None]

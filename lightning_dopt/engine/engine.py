@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_dopt._earlier.defaults import suits_large_models
 from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.checks import check_int
@@ -32,15 +33,17 @@ from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.on_lanes import on_lanes
+from lightning_dopt.engine.placement import Offload, Placement
 from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.sites import equal_in_site
 from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
+from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane
+from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
 
 _FAR = 100_000
 """Steps to look ahead for a sync."""
@@ -78,7 +81,8 @@ class Engine(EngineState):
         gradient_groups: Parameter names by optimizer, if several optimizers step at different times.
         sync_buffers: Whether buffers are averaged when the plan's first sync of parameters or gradients runs, unless the
             plan names them itself.
-        offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host.
+        offload: Whether anchors, outer optimizers and error memories are kept in the memory of the host. ``"auto"`` keeps
+            those of parameters there if the device is short of memory.
         flat: The flat buffers that hold these parameters already, where several engines share a model; ``None`` makes them.
         name: Put before the labels of the syncs, where several engines share a world.
         optimizers: The inner optimizers, for corrections that use their options or take steps in their place.
@@ -99,6 +103,8 @@ class Engine(EngineState):
     half_class: type[GradientHalf] = GradientHalf
     shares_start = True
     """Whether the first :meth:`before_step` gives all ranks the weights of rank 0, where the plan would keep them apart."""
+    within_machine = False
+    """Whether the plan only joins the devices of one machine, in a hosted run or at a bucket."""
 
     def __init__(
         self,
@@ -110,7 +116,7 @@ class Engine(EngineState):
         optimizer_state: Callable[[str, str], Tensor] | None = None,
         gradient_groups: Sequence[Sequence[str]] | None = None,
         sync_buffers: bool = True,
-        offload: bool = False,
+        offload: Offload = False,
         flat: FlatTensors | None = None,
         name: str = "",
         optimizers: Sequence[Optimizer] = (),
@@ -145,13 +151,15 @@ class Engine(EngineState):
         )
         self.buffers = FlatBuffers(buffers or {})
         self._given, self._defaults = plan, FORMAT
+        self.began = FORMAT
+        self.placement = Placement(offload, plan, self.parameters)
         self._setting = (context, sync_buffers, offload, f"{name}/" if name else "")
         self._assemble(plan)
 
     def _assemble(self, plan: Plan) -> None:
         """Build the corrections, runners and checks of a plan."""
         self.plan, world = plan, self.world
-        context, sync_buffers, offload, prefix = self._setting
+        context, sync_buffers, _, prefix = self._setting
         self.flat.reclaim()
         self.corrections = [c.bind(context) for c in plan.corrections]
         if any(c.directs for c in plan.corrections):
@@ -165,9 +173,10 @@ class Engine(EngineState):
             self.corrections,
             self.groups,
             self.buffers,
-            offload,
+            self._storage,
             prefix,
             fits,
+            half_precision=self._half_precision,
         )
         self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
         self.positions = build.positions
@@ -193,6 +202,34 @@ class Engine(EngineState):
         self.fitter = self.fitter_class(build, self.masked) if fits else None
         self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
         self.flat.hand_back()
+
+    def _storage(self, slot: str) -> Storage:
+        """How the syncs of a slot keep their state. Offloaded gradients travel in another order, which no rank may choose alone."""
+        _, _, option, _ = self._setting
+        offload = self.placement.on_host if slot == "parameters" else option is True
+        dtype = None if self.plan.state_dtype == "float32" else getattr(torch, self.plan.state_dtype)
+        return Storage(offload, dtype, self.placement.pinned)
+
+    def _settle(self) -> None:
+        """Give the state its final place, now that steps have shown how much memory they need."""
+        lanes = [lane for runner in self.runners if runner.sync.what.slot == "parameters" for lane in runner.lanes]
+        if all(flight.landed for lane in lanes for flight in lane.flights):
+            self.placement.settle()
+            for lane in lanes:
+                lane.move(self._storage("parameters"))
+
+    @property
+    def _half_precision(self) -> bool:
+        is_default = self.within_machine or any(sync.isotropic for sync in self.plan)
+        return is_default and suits_large_models(self.began) and mostly_16_bits(self.parameters.values())
+
+    @property
+    def has_shared_model(self) -> bool:
+        """Whether this is a run of ``slow_link`` in which the anchors may stand in for the mean of the replicas."""
+        rounds = [sync for sync in self.plan if sync.what.slot != "gradients"]
+        shared = all(sync.isotropic and sync.topology.complete and not sync.apply.at_next_send for sync in rounds)
+        plain = not (self.plan.corrections or any(sync.when.at_end for sync in rounds))
+        return bool(rounds) and shared and plain and self._may_fit_link and suits_large_models(self.began)
 
     @property
     def _may_fit_link(self) -> bool:
@@ -440,6 +477,8 @@ class Engine(EngineState):
         """Count the step and run the syncs that are due. Call it after each optimizer step, also one that loss scaling skipped."""
         self.count()
         step = self.step
+        if self.placement.is_open and self.communicates(step):
+            self._settle()
         for correction in self.corrections:
             correction.on_stepped()
         if self.communicates(step) and (self.runners or self.corrections or self.plan.compare_every):
@@ -488,6 +527,7 @@ class Engine(EngineState):
 
         Messages in flight are dropped. The next round of a sync with an anchor is a plain average.
         """
+        yield from self._rounds.drift.land()
         for runner in self.runners:
             if runner.refers or runner.remembers:
                 yield from runner.land()  # a collective cannot be cancelled, only its result dropped
@@ -525,6 +565,7 @@ class Engine(EngineState):
         self.zero_rates.restore(kept)
         if self.buffer_runner is not None and self.buffer_runner.sync.when.at_end:
             yield from self._rounds.average_buffers(self.buffer_runner, self.step)
+        yield from self._rounds.drift.land()
 
     # ------------------------------------------------------------------ views and state
 
@@ -560,6 +601,7 @@ class Engine(EngineState):
         self.schedule.begin_rounds(self.step, only_by_size=True)  # a result may change the size of the next message
         for runner in self.runners:
             yield from runner.land()
+        yield from self._rounds.drift.land()
         if self.fitter is not None:
             yield from self.fitter.land()
 

@@ -26,7 +26,7 @@ class LaneRunner:
     """Runs one lane of one sync.
 
     With ``offload`` the anchor, the outer optimizer and the codec's memory are kept in the memory of the host, pinned if the lane
-    is on a CUDA device. The anchor is read in parts when a message is formed, and moved on the host when a result is applied.
+    is on a CUDA device. They pass through the device in parts. Outer optimizers other than SGD step on the host.
 
     Args:
         sync: What to do.
@@ -54,6 +54,7 @@ class LaneRunner:
         site: World | None = None,
     ) -> None:
         self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
+        self.storage = storage
         channel.stow(storage)
         self.corrections = [c for c in corrections if sync.what.slot in c.slots]
         self.lr = lr if sync.codec.lr_inside else None
@@ -76,6 +77,17 @@ class LaneRunner:
         if sync.outer is not None:
             assert self.anchor is not None
             self.outer = OuterStep(sync.outer, lane, self.anchor, storage, site, channel.label)
+
+    def move(self, storage: Storage) -> None:
+        """Move offloaded state to another storage of the same type. No message may be travelling."""
+        self.storage, self.offload = storage, storage.offload
+        self.channel.state.move(storage)
+        if self.anchor is None:
+            return
+        self.anchor = storage.placed(self.anchor, self.lane.live.device)
+        if (old := self.outer) is not None:
+            self.outer = OuterStep(old.outer, self.lane, self.anchor, storage, old.site, old.label)
+            self.outer.load_state_dict(old.optimizer.state_dict())
 
     def replace_sync(self, sync: Sync, channel: Channel) -> None:
         """Continue with another schedule, delay or compressor. Nothing may be in flight."""
@@ -156,7 +168,9 @@ class LaneRunner:
             self._shape(message)
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
-        if self.copies_live:
+        if self.copies_live and self.offload and self._merges_in_parts and not live.is_cpu:
+            sent = self.storage.kept(live)
+        elif self.copies_live:
             same = live.dtype == self.lane.message_dtype
             sent = channel.buffers.take(buffers).copy_(live) if same else live.clone()
         topology, world = self.sync.topology, channel.world
@@ -221,7 +235,9 @@ class LaneRunner:
         new = yield from self._move_reference(result)
         merge = self.sync.apply.merge
         keep = flight.sent is not None and merge.needs_sent and bool(self.corrections)  # they read it, too
-        if not self.holds:
+        if not self.holds and self._merges_in_parts:
+            self._merge_in_parts(new, flight.sent)
+        elif not self.holds:
             merge(self.lane.live, new, flight.sent.clone() if keep and flight.sent is not None else flight.sent)
         for correction in self.corrections:
             sent = new if flight.sent is None else flight.sent  # there is none if no correction reads it
@@ -229,6 +245,17 @@ class LaneRunner:
         self.last_step, self._lent = step, False
         if not self.sync.apply.at_next_send:  # else it is still in flight
             self.channel.buffers.give_back(flight)
+
+    @property
+    def _merges_in_parts(self) -> bool:
+        """Whether the merge is elementwise, and would otherwise need another copy of the lane on the device."""
+        needs_copy = self.offload or self.lane.live.dtype != self.lane.message_dtype
+        return needs_copy and self.sync.apply.merge.elementwise and self.copies_live and not self.corrections
+
+    def _merge_in_parts(self, new: Tensor, sent: Tensor | None) -> None:
+        assert sent is not None
+        for live, result, before in parts(self.lane.live, new, sent):
+            self.sync.apply.merge(live, result, before.to(live.device, non_blocking=True))
 
     def _prepare(self, result: Tensor, flight: Flight) -> None:
         """Let corrections change a result, and turn steps into gradients again."""
@@ -275,6 +302,11 @@ class LaneRunner:
         """Return the new reference where the live tensors are; ``result`` may be overwritten."""
         anchor = self.anchor
         if anchor is None:
+            return result
+        is_away = anchor.device != result.device and self.sync.signal == "delta"
+        if is_away and self.outer is not None and self.outer.streams and self.owns_results:
+            self.outer.outer.begin_step(self.outer.optimizer, self._replicas)
+            self.outer.step_in_parts(result)
             return result
         direction = result.to(anchor.device)
         if self.sync.signal != "delta":

@@ -8,13 +8,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim.sgd import sgd
 
 from lightning_dopt.comm.world import Comm, World
-from lightning_dopt.engine.storage import PART, Storage
+from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.outer import Outer
 from lightning_dopt.slots import Field, Lane
 
 _MOMENTUM = "momentum_buffer"
+_SGD_OPTIONS = ("lr", "momentum", "dampening", "nesterov", "weight_decay", "maximize")
 
 
 class OuterStep:
@@ -33,6 +35,7 @@ class OuterStep:
         self, outer: Outer, lane: Lane, anchor: Tensor, storage: Storage, site: World | None = None, label: str = ""
     ) -> None:
         self.outer, self.lane, self.anchor, self.site, self.label = outer, lane, anchor, site, label
+        self.storage = storage
         self.dtype = storage.dtype if outer.as_sgd() is not None else None
         self.share = lane.numel if site is None else -(-lane.numel // site.size)
         self._fields = lane.fields if site is None else self._own_fields(site.rank)
@@ -61,6 +64,38 @@ class OuterStep:
         if self.site is not None:
             yield from self.gather(self.site)
 
+    @property
+    def streams(self) -> bool:
+        """Whether :meth:`step_in_parts` can take the step."""
+        return self.site is None and type(self.optimizer) is torch.optim.SGD and self.outer.as_sgd() is not None
+
+    def step_in_parts(self, direction: Tensor) -> None:
+        """Step an offloaded anchor on the device of ``direction``, and overwrite that with the new anchor.
+
+        The host would be slow with the one thread that torchrun gives it, and might round otherwise than the other ranks.
+        """
+        (group,) = self.optimizer.param_groups
+        options = {name: group[name] for name in _SGD_OPTIONS}
+        device = direction.device
+        for anchor, field in zip(self.anchors, self._fields, strict=True):
+            vectors = [anchor.view(-1), field.of(direction).view(-1)]
+            is_first = self.optimizer.state.get(anchor, {}).get(_MOMENTUM) is None
+            if group["momentum"]:
+                state = self.optimizer.state[anchor]
+                if is_first:
+                    state[_MOMENTUM] = self.storage.placed(torch.empty_like(anchor), device, self.dtype)
+                vectors.append(state[_MOMENTUM].view(-1))
+            for kept, part, *kept_momentum in parts(*vectors):
+                weights = kept.to(device, non_blocking=True)
+                momenta: list[Any] = [None]  # torch fills it in the first step
+                if kept_momentum and not is_first:
+                    momenta = [kept_momentum[0].to(device, non_blocking=True).to(part.dtype)]
+                sgd([weights], [part], momenta, foreach=True, **options)
+                part.copy_(weights)
+                kept.copy_(weights)
+                if kept_momentum:
+                    kept_momentum[0].copy_(momenta[0])
+
     def step_share(self, direction: Tensor) -> None:
         """Step this rank's tensors. A narrow momentum is widened for a few of them at a time."""
         pairs = list(zip(self.anchors, self._fields, strict=True))
@@ -82,11 +117,11 @@ class OuterStep:
         """Give all ranks of a site all shares of the anchor."""
         for start in range(0, self.share, PART):
             length = min(PART, self.share - start)
-            parts = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
+            shares = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
             mine = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)  # padded: the last share may be shorter
-            mine[: len(parts[site.rank])].copy_(parts[site.rank])
+            mine[: len(shares[site.rank])].copy_(shares[site.rank])
             rows = yield site.all_gather(mine, f"{self.label}/site")
-            for part, row in zip(parts, rows if not mine.is_meta else (), strict=False):
+            for part, row in zip(shares, rows if not mine.is_meta else (), strict=False):
                 part.copy_(row[: len(part)])
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -94,6 +129,9 @@ class OuterStep:
         self.optimizer.load_state_dict(state)  # widens the momentum to the type of the anchor
         for anchor in self.anchors:
             self._convert(anchor, self.dtype)
+            own = self.optimizer.state.get(anchor, {})
+            if self.streams and own.get(_MOMENTUM) is not None:
+                own[_MOMENTUM] = self.storage.placed(own[_MOMENTUM].contiguous(), self.lane.live.device)
 
 
 @contextmanager

@@ -59,8 +59,8 @@ class Rounds:
         if apply.at_next_send:  # it is waited for in this step anyway, and its memory must be settled
             yield from runner.land()
         drifts, at_once = self.drift.in_anchors(runner), apply.delay == 0 and not apply.at_next_send
-        if drifts and not at_once:  # afterwards it would wait behind the message
-            yield from self.drift.anchors(runner, step)
+        if drifts and not at_once:
+            yield from self.drift.anchors_later(runner, step)
         self.send(runner, step)
         if apply.delay == 0:
             yield from runner.apply(step)

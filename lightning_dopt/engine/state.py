@@ -52,6 +52,8 @@ class EngineState:
     zero_rates: ZeroRates
     masked: set[str]
     fitter: LinkFitter | None
+    began: int
+    """The format of the release in which the run began."""
     _begun: bool
     _given: Plan
     """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
@@ -61,6 +63,17 @@ class EngineState:
     def _replace_plan(self, plan: Plan) -> None:
         """Make the engine again, for another plan over the same tensors."""
         raise NotImplementedError
+
+    @property
+    def _half_precision(self) -> bool:
+        """Whether messages are adapted to weights of 16 bits."""
+        raise NotImplementedError
+
+    def _load_beginning(self, state: dict[str, Any]) -> None:
+        before = self._half_precision
+        self.began = defaults.began_in(state)
+        if self._half_precision != before:
+            self._replace_plan(self.plan)
 
     @property
     def all_runners(self) -> list[SyncRunner]:
@@ -79,6 +92,7 @@ class EngineState:
         return {
             **formats.stamp(plan=self.plan),
             "defaults": self._defaults,
+            "began": self.began,
             "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
@@ -105,6 +119,7 @@ class EngineState:
             "step": self.step,
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
+            "began": self.began,
             "rounds": {r.label: r.rounds for r in self.all_runners},
             **({"rung": self.fitter.ladder.index} if self.fitter is not None else {}),
         }
@@ -116,6 +131,7 @@ class EngineState:
         if "rung" in state:
             plan = defaults.adapting(plan)
         self._continue_with(plan, version)
+        self._load_beginning(state)
         self.step = int(state["step"])
         self._load_ends(state["ends"])
         if self.fitter is not None:
@@ -176,6 +192,7 @@ class EngineState:
         if "fitter" in state:
             plan = defaults.adapting(plan)
         self._continue_with(plan, state["defaults"])
+        self._load_beginning(state)
         return None
 
     def _continue_with(self, plan: Plan, version: int) -> None:

@@ -19,16 +19,26 @@ class Storage:
     Attributes:
         offload: Whether it is in the memory of the host.
         dtype: The type of outer momentum and residuals; ``None``: that of the messages.
+        pinned: Whether state from a CUDA device is pinned on the host.
     """
 
     offload: bool = False
     dtype: torch.dtype | None = None
+    pinned: bool = True
 
     def kept(self, tensor: Tensor, narrow: bool = False) -> Tensor:
         """Return a tensor as it is kept, pinned if it comes from a CUDA device; itself if that changes nothing."""
-        device = torch.device("cpu") if self.offload and not tensor.is_meta else tensor.device
-        kept = tensor.to(device, self.dtype if narrow and self.dtype is not None else tensor.dtype)
-        return kept.pin_memory() if self.offload and tensor.is_cuda else kept
+        dtype = self.dtype if narrow and self.dtype is not None else tensor.dtype
+        return self.placed(tensor, tensor.device, dtype)
+
+    def placed(self, tensor: Tensor, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
+        """Return a tensor where the state of parameters on ``device`` is kept."""
+        dtype = dtype or tensor.dtype
+        if not self.offload or tensor.is_meta:
+            return tensor.to(device, dtype)
+        if self.pinned and device.type == "cuda":
+            return torch.empty(tensor.shape, dtype=dtype, device="cpu", pin_memory=True).copy_(tensor)
+        return tensor.to("cpu", dtype)
 
 
 def parts(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:

@@ -88,7 +88,7 @@ class _Entry:
 
 
 _TABLE = {
-    "slow_link": _Entry(SlowLinkStrategy),
+    "slow_link": _Entry(SlowLinkStrategy, preset={"within": "auto"}),
     "local_sgd": _Entry(LocalSGDStrategy),
     "diloco": _Entry(DiLoCoStrategy),
     "gossip": _Entry(GossipStrategy),

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
+from typing import Any, Literal
 
 from lightning_dopt import plans
+from lightning_dopt.comm import ProcessGroupWorld, groups
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.lightning import TrainerFn, rank_zero_info
+from lightning_dopt.plan import Plan
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plans.slow_link import Rounds
+from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites import SiteStrategy, hosted
 
@@ -28,6 +33,8 @@ class SlowLinkStrategy(ReplicaStrategy):
     Without options it measures its steps and messages, and logs a line with the rounds and bits that it takes. Any of
     ``sync_every``, ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them.
 
+    Unlike the other strategies, it takes ``evaluate="auto"`` and ``offload="auto"`` unless you give these options.
+
     In a process that ``dopt host`` or ``dopt join`` has started, this call returns a :class:`SiteStrategy` with the same plan:
     the machine then takes part in the hosted run, and its own devices average their gradients in every step.
 
@@ -39,7 +46,8 @@ class SlowLinkStrategy(ReplicaStrategy):
         bits: Bits per parameter, 4 or 1; ``None`` means 4.
         codec: Packs what is sent, instead of ``bits``.
         within: Consecutive ranks with fast links between them, such as the devices of one machine: they average gradients in
-            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own.
+            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"``, which
+            ``strategy="slow_link"`` sets, means the devices of a node if there are several nodes, and 1 otherwise.
         outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``; ``outer_lr`` and ``outer_momentum``, which select the rule
             of streaming DiLoCo.
@@ -68,21 +76,71 @@ class SlowLinkStrategy(ReplicaStrategy):
         overlap: int | None = None,
         bits: int | None = None,
         codec: Codec | None = None,
-        within: int = 1,
+        within: int | Literal["auto"] = 1,
         outer: BoundedNesterov | None = None,
         **options: Any,
     ) -> None:
         outer_lr = options.pop("outer_lr", _ABSENT)
         outer_momentum = options.pop("outer_momentum", _ABSENT)
-        plan = plans.slow_link(
+        self._rounds_within = partial(
+            plans.slow_link,
             sync_every,
             fragments=fragments,
             overlap=overlap,
             bits=bits,
             codec=codec,
-            within=within,
             outer=outer,
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
-        super().__init__(plan=plan, **options)
+        self._within = 1 if within == "auto" else within
+        evaluate = options.pop("evaluate", "auto")
+        offload = options.pop("offload", "auto")
+        super().__init__(plan=self._rounds_within(within=self._within), evaluate=evaluate, offload=offload, **options)
+        # Ranks that skip steps cannot average their gradients.
+        self._follows_nodes = within == "auto" and self.pace is None and not self.leave_out
+        self._has_chosen_gloo = False
+
+    def _plan_within(self, within: int) -> Plan:
+        if within == self._within:
+            return self.plan
+        return self.plan._with(syncs=self._rounds_within(within=within).syncs)
+
+    def _set_within(self, within: int) -> None:
+        self.plan = self._plan_within(within)
+        self._within = within
+
+    @property
+    def _devices_of_replica(self) -> int:
+        return self.num_processes if self.num_nodes > 1 else 1
+
+    def set_world_ranks(self) -> None:
+        """With several nodes, make each a replica, and connect them by gloo."""
+        if self._follows_nodes and self.engine is None:  # after a fit, later checkpoints still name its plan
+            self._set_within(self._devices_of_replica)
+        is_open = self._process_group_backend is None and self.num_nodes > 1
+        if is_open and machines.crosses_by_gloo(self.plan, self.num_nodes * self.num_processes):
+            self._process_group_backend, self._has_chosen_gloo = "gloo", True
+        super().set_world_ranks()
+
+    def _make_world(self) -> ProcessGroupWorld:
+        world = super()._make_world()
+        if self._has_chosen_gloo:
+            world.site_backend = groups.fastest_backend(self.root_device)
+        return world
+
+    def setup(self, trainer: Any) -> None:
+        """Give a resumed run the replicas that it began with."""
+        if self._follows_nodes and trainer.state.fn == TrainerFn.FITTING:
+            stored, begun = self._checkpoints.restored_plan, None
+            if stored is not None:
+                begun = machines.within_as_begun(stored, self._plan_within, self.world_size)
+            self._set_within(begun or self._devices_of_replica)
+            if max(self._within, self._devices_of_replica) > 1:
+                machines.tell_replicas(self._within)
+        elif trainer.state.fn == TrainerFn.FITTING and self._within == 1 < self._devices_of_replica:
+            rank_zero_info(
+                f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
+                "within='auto' makes them one replica, which sends less"
+            )
+        super().setup(trainer)

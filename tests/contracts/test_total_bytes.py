@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt.comm import outside
+from lightning_dopt.strategies.base import consensus
 from lightning_dopt_command import slow
 from tests.contracts.subjects import with_attention, with_experts
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, quiet, regression, sgd, trainer
@@ -111,13 +113,16 @@ def test_the_cost_of_the_mean_is_told_once_and_the_total_reaches_the_logger(tmp_
         logger = logging.getLogger("lightning.pytorch.utilities.rank_zero")
         logger.setLevel(logging.INFO)
         logger.addFilter(lambda record: said.append(record.getMessage()))
+        consensus.NOTICEABLE = math.inf  # a quick mean is not worth a line
+        trainer(diloco(), max_steps=3, val_check_interval=3).fit(Regressor(wide, adam), regression(64), regression(8))
+        consensus.NOTICEABLE = 0.0
         made = trainer(diloco(), max_steps=7, val_check_interval=3, logger=CSVLogger(tmp_path, "", ""))
         made.fit(Regressor(wide, adam), regression(64), regression(8))
-        return [line for line in said if "averages the replicas" in line], made.strategy.world.ledger.total
+        return [line for line in said if "Averaging the model for" in line], made.strategy.world.ledger.total
 
     ((line,), total), _ = on_ranks(job)
     assert "1.45" in line
-    assert "evaluate='anchor'" in line
+    assert "option evaluate to anchor" in line
     head, *_, last = (row.split(",") for row in (tmp_path / "metrics.csv").read_text().splitlines())
     assert float(last[head.index("comm/total_bytes")]) == total
 

@@ -5,6 +5,8 @@ background  how long training waits for a save with AsyncCheckpointIO
 device      counted bytes on an accelerator, with and without offload
 forecasts   the memory that `dopt describe` forecasts for each named method, and the counted peak
 loss        the loss of a small GPT with state in bfloat16 or divided inside sites
+default     device memory and bytes of slow_link without options when memory is short; --size 100 takes 8 GB
+precision   the loss of a fine-tune with weights in bfloat16, and with the compressed final mean
 frontier    whole runs of four ranks behind 1 Mbit/s, from the start to the exported model
 trained     the same from weights that DDP has trained before
 paced       the same with steps that wait as if for an accelerator, so that the cores do not bound them
@@ -79,6 +81,27 @@ def loss(args: argparse.Namespace) -> Results:
         yield method, measure(method)
 
 
+def default(args: argparse.Namespace) -> Results:
+    from benchmarks.engine.scale.default import measure
+    from benchmarks.gpu.ranks import Ranks
+
+    with closing(Ranks("tests.support.pretended_gpu", measure.__module__)) as ranks:
+        for dtype in args.methods or ("float32", "bfloat16"):
+            found: Result = {"size": args.size}
+            for method, accelerator in (("ddp", "cpu"), ("slow_link", "far")):
+                both = ranks.run(measure, 2, accelerator, method, args.size, dtype, timeout=3600)
+                found |= {f"{method}_{name}": max(rank[name] for rank in both) for name in both[0]}
+                ranks.renew()
+            yield dtype, found
+
+
+def precision(args: argparse.Namespace) -> Results:
+    from benchmarks.engine.scale.precision import CASES, measure
+
+    for case in args.methods or CASES:
+        yield case, measure(case)
+
+
 def frontier(args: argparse.Namespace) -> Results:
     from benchmarks.engine.scale.frontier import METHODS, measure
 
@@ -115,7 +138,8 @@ def link(args: argparse.Namespace) -> Results:
 
 def main() -> None:
     parts = {
-        part.__name__: part for part in (cost, background, device, forecasts, loss, frontier, trained, paced, link)
+        part.__name__: part
+        for part in (cost, background, device, forecasts, loss, default, precision, frontier, trained, paced, link)
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=list(parts))

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 import torch
 
-from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, one_per_rank
 from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, differing
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
+from lightning_dopt.engine.shared_model import mean_is_costly
 from lightning_dopt.ladder import Rung
 from lightning_dopt.plan import Plan
 
@@ -52,6 +54,10 @@ class Forecast:
     """Virtual time of these means."""
     rung: Rung | None = field(default=None, kw_only=True)
     """For a plan with ``fit_link``, the rounds and bits at the end of the run."""
+    offloaded: int = field(default=0, kw_only=True)
+    """Bytes of :attr:`memory` that ``offload="auto"`` moves to the host if the device is short of memory."""
+    pauses: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    """The parts of :attr:`total_seconds` in which ranks wait outside the rounds: start, validations and checkpoints, end."""
 
     @property
     def total_bytes(self) -> int:
@@ -90,6 +96,8 @@ def forecast(
     lr: Callable[[int], float] | None = None,
     *,
     validate_every: int = 0,
+    evaluate: Literal["consensus", "auto"] = "consensus",
+    inside_sites: bool = True,
 ) -> Forecast:
     """Compute the cost of ``steps`` optimizer steps of a plan, end of training included.
 
@@ -112,6 +120,8 @@ def forecast(
         lr: Learning rate after so many completed steps, for schedules that read it (``QSR``); with ``None`` their rounds are
             as short as they get.
         validate_every: Optimizer steps between two validations or checkpoints of the mean model; 0 means none.
+        evaluate: The option of the strategy.
+        inside_sites: Whether bytes count that stay inside a site.
 
     Raises:
         ValueError: a plan that does not suit ``n``, parameters it does not find, or a number out of range.
@@ -123,11 +133,15 @@ def forecast(
     each = [float(step_seconds)] if isinstance(step_seconds, (int, float)) else list(step_seconds)
     if len(each) not in (1, n) or min(each) < 0:
         raise ValueError(f"forecast(step_seconds={step_seconds!r}): must be one number of at least 0, or {n} of them")
+    check_choice("forecast", "evaluate", evaluate, ("consensus", "auto"))
     world = AllRanks(n, link)
+    world.counts_inside_sites = inside_sites
     named = {name: torch.empty(tuple(shape), dtype=dtype, device=META) for name, shape in parameters.items()}
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
     memory, peak = engine.memory(), 0
-    means = Means(engine, one_per_rank("forecast", link, n) or [Link()])
+    means = Means(engine, one_per_rank("forecast", link, n) or [Link()], crossing=not inside_sites)
+    start = between = 0.0
+    avoids_mean = False
     for step in range(1, steps + 1):
         rounds = engine.rounds()
         before = [rank.ledger.bytes for rank in world.ranks]
@@ -137,13 +151,27 @@ def forecast(
         world.run(engine.on_gradients())
         world.run(engine.after_step())
         peak = max(peak, world.most_since(before))
+        if engine.fitter is not None and engine.fitter.turns <= 2:  # the first message, by which the link is timed
+            start = _waited(world, means)
         validated = validate_every > 0 and step % validate_every == 0
+        if validated or step == steps:
+            avoids_mean = avoids_mean or (evaluate == "auto" and mean_is_costly(engine))
         if validated:
-            means.add(differing(engine, rounds))
+            waited = _waited(world, means)
+            if avoids_mean:
+                world.run(engine.land())
+            else:
+                means.add(differing(engine, rounds))
+            between += _waited(world, means) - waited
     before = [rank.ledger.bytes for rank in world.ranks]
-    not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean
-    world.run(engine.finish())
-    means.add((differing(engine, rounds) & not_averaged) - closed(engine))
+    waited = _waited(world, means)
+    if avoids_mean and not plan.last_round:
+        world.run(engine.land())
+        means.add_compressed()
+    else:
+        not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean
+        world.run(engine.finish())
+        means.add((differing(engine, rounds) & not_averaged) - closed(engine))
     ranks = world.ranks if len(world.ranks) == n else world.ranks * n
     return Forecast(
         n=n,
@@ -160,7 +188,14 @@ def forecast(
         mean_bytes=means.bytes,
         mean_seconds=means.seconds,
         rung=engine.fitter.rung if engine.fitter is not None else None,
+        offloaded=engine.offloaded(),
+        pauses={"start": start, "validations and checkpoints": between, "end": _waited(world, means) - waited},
     )
+
+
+def _waited(world: AllRanks, means: Means) -> float:
+    """Return the seconds that the slowest rank has waited so far."""
+    return min(rank.clock.stall_s for rank in world.ranks) + means.seconds
 
 
 def square_layers(count: int, width: int = 512) -> dict[str, tuple[int, ...]]:

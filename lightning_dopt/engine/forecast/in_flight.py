@@ -98,7 +98,7 @@ def _of_lane(lane: LaneRunner) -> Need:
     own = sync.apply.needs_own or any(correction.needs_own for correction in lane.corrections)
     phases = [_of_channel(lane.channel.at(round_)) for round_ in (0, LONG_RUN)]
     exchange = max(phases, key=lambda need: need.held + need.brief)
-    held = vector * ((not lane.lends) + lane.copies_live + own)
+    held = vector * ((not lane.lends) + own) + lane.lane.live.nbytes * lane.copies_live
     if sync.apply.at_next_send:  # the round before has ended, and is applied after this one is sent
         held *= 2
     outer = 0

@@ -12,6 +12,8 @@ from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.shared_model import compressed_bytes
+from lightning_dopt.plan import Plan
 
 
 def differing(engine: Engine, rounds_before: Mapping[str, int]) -> set[str]:
@@ -46,10 +48,20 @@ def closed(engine: Engine) -> set[str]:
     return {name for sync in syncs for name in selected(sync, engine.parameters)}
 
 
-class Means:
-    """Adds up the bytes per rank and the time of means, over the slowest of some links."""
+def site_size(plan: Plan) -> int:
+    """Return the ranks of a site; 1 without sites."""
+    return max((sync.topology.site_size or 1 for sync in plan), default=1)
 
-    def __init__(self, engine: Engine, links: Sequence[Link]) -> None:
+
+class Means:
+    """Adds up the bytes per rank and the time of means, over the slowest of some links.
+
+    With ``crossing``, only the bytes between sites count.
+    """
+
+    def __init__(self, engine: Engine, links: Sequence[Link], crossing: bool = False) -> None:
+        self._site = site_size(engine.plan)
+        self._senders = self._site if crossing else 1  # one rank of each site is the end of a ring there
         self._engine, self._links = engine, links
         self.bytes = 0
         self.seconds = 0.0
@@ -61,5 +73,12 @@ class Means:
         engine, n = self._engine, self._engine.world.size
         tensors = [*(engine.parameters[name] for name in names), engine.buffers.lane.live]
         nbytes = sum(tensor.numel() * max(4, tensor.element_size()) for tensor in tensors)
-        self.bytes += all_reduce_bytes(nbytes, n)
+        self.bytes += all_reduce_bytes(nbytes, n) // self._senders
         self.seconds += max(link.all_reduce(nbytes, n) for link in self._links)
+
+    def add_compressed(self) -> None:
+        """Count the compressed final mean between the sites. In two phases it sends as much as an all-reduce."""
+        sites = self._engine.world.size // self._site
+        nbytes = compressed_bytes(sum(lane.numel for lane in self._engine.flat.lanes) // self._site)
+        self.bytes += all_reduce_bytes(nbytes, sites)
+        self.seconds += max(link.all_reduce(nbytes, sites) for link in self._links)

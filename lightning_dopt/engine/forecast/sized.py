@@ -23,6 +23,7 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.engine.placement import state_bytes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan, Sync
@@ -304,6 +305,12 @@ class SizedEngine(Engine):
             for lane in runner.lanes
         ]
         return sum(_size(lane.live) for lane in lanes if id(lane.live) not in kept)
+
+    def offloaded(self) -> int:
+        """Bytes of :meth:`memory` that ``offload="auto"`` can move to the host."""
+        lanes = [lane for lane in self.lanes if lane.sync.what.slot == "parameters"]
+        copies = [lane.lane.live.nbytes for lane in lanes if lane.copies_live and lane.sync.apply.merge.elementwise]
+        return state_bytes(self.plan, self.parameters) + max(copies, default=0)
 
     def memory(self) -> dict[str, int]:
         """Bytes beyond model, gradients and inner optimizer."""

@@ -56,6 +56,8 @@ def _most(times: list[float], ranks: list[int] | None) -> float:
 class AllRanks(World):
     """A world that simulates all of its ranks: as one rank while all are equal, as ``n`` ranks from the first difference on."""
 
+    counts_inside_sites = True
+
     def __init__(self, size: int, link: Link | Sequence[Link] | None) -> None:
         super().__init__(0, size)
         known = one_per_rank("forecast", link, size)
@@ -202,6 +204,8 @@ class AllRows(AllRanks):
                 shared[id(row), id(ends)] = list(row) if ends is None else [row[j] for j in ends]
             needed.append(shared[id(row), id(ends)])
         seconds = [0.0] * len(seconds) if self.fast else seconds
+        if self.fast and not self.all.counts_inside_sites:
+            sent = [0] * len(sent)
         if len(sent) == self.size > 1:  # one for each place in a row
             sent, seconds = [sent[place] for _, place in places], [seconds[place] for _, place in places]
         return self.all._start(label, sent, seconds, needed, overhead)

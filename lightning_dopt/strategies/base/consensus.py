@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import contextmanager, nullcontext
 
 import torch
@@ -14,11 +14,15 @@ from lightning_dopt._utils.units import as_bytes, as_seconds
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
+from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_is_costly
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.slots import Lane, real, shaped
-from lightning_dopt.strategies.base.anchor_model import anchor_lanes, has_anchors
+from lightning_dopt.strategies.base.anchor_model import has_anchors
 from lightning_dopt.strategies.base.start import COSTLY
 from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
+
+NOTICEABLE = 10.0
+"""Seconds of a mean after which the user is told of its progress, and of its cost."""
 
 
 class ConsensusModel:
@@ -43,9 +47,11 @@ class ConsensusModel:
         self._left: LeftWeights | WeightSwap | None = None
         self._own = False
         self.known = engine.mean.known = KnownMeans(engine.world)
-        self.anchored = False
-        """Whether the anchors take the place of the weights until training ends."""
-        self._told = False
+        self.evaluate = "consensus"
+        """The option of the strategy. With ``"anchor"`` the shared model takes the place of the mean until training ends."""
+        self.is_last_step: Callable[[], bool] = bool
+        self.is_stopping: Callable[[], bool] = bool
+        self._was_costly = self._told = False
         self._final: list[int] | None = None
 
     def _not_optimized(self) -> dict[str, Tensor]:
@@ -69,9 +75,32 @@ class ConsensusModel:
         """Whether the module holds the consensus model."""
         return self._swap is not None
 
+    @property
+    def avoids_mean(self) -> bool:
+        """Whether ``evaluate="auto"`` has found the exact mean too costly. That holds for good, so that losses stay comparable."""
+        if self.evaluate == "auto" and not self._was_costly and mean_is_costly(self.engine, self.is_stopping()):
+            self._was_costly = True
+            rank_zero_info(
+                "slow_link: validations and checkpoints use the model of the last rounds, which all machines already have. "
+                "The final model includes every step"
+            )
+        return self._was_costly
+
+    @property
+    def compresses_final_mean(self) -> bool:
+        """Whether training ends with a compressed mean of the replicas as they are, which also serves the last validation."""
+        return self.avoids_mean and not self.engine.plan.last_round
+
+    @property
+    def anchored(self) -> bool:
+        """Whether :meth:`model` is the shared model now."""
+        if self.evaluate == "anchor":
+            return True
+        return self.avoids_mean and not (self.is_last_step() and self.compresses_final_mean)
+
     def measure(self) -> None:
         """Update :attr:`distance`. Collective."""
-        self.distance = float(self.engine.run(self.engine.consensus())[0])
+        self.distance = float(self.engine.run(self.engine.consensus(take=lambda *_: None))[0])
 
     def model(self, read_only: bool = False) -> WeightSwap:
         """The present mean of all replicas, to be swapped in. Collective; updates :attr:`distance`.
@@ -81,30 +110,83 @@ class ConsensusModel:
         """
         engine = self.engine
         began, before = time.perf_counter(), engine.world.ledger.overhead
-        if self.anchored:
-            _, means = engine.run(engine.mean.consensus(anchor_lanes(engine), engine.buffers, "consensus", None))
-        else:
-            distance, means = engine.run(engine.consensus(lend=read_only))
+        lanes, anchored = engine.flat.lanes, self.anchored
+        places = {field.name: (k, field) for k, lane in enumerate(lanes) for field in lane.fields}
+        means = [lane.live for lane in lanes]
+
+        def collect(name: str, value: Tensor) -> None:
+            k, field = places[name]
+            if means[k] is lanes[k].live:
+                means[k] = torch.empty_like(means[k], device="cpu" if engine.placement.on_host else None)
+            field.of(means[k]).copy_(value)
+
+        def take(part: Lane, mean: Tensor) -> None:
+            for field in part.fields:
+                collect(field.name, field.of(mean))
+
+        anchors = anchors_of(engine) if anchored and not engine.run(self._any_rank_holds()) else {}
+        # The other lanes are averaged: they have no anchors, or the user's code has written their weights.
+        shared = [k for k, lane in enumerate(lanes) if all(field.name in anchors for field in lane.fields)]
+        for k in shared:
+            for field in lanes[k].fields:
+                collect(field.name, anchors[field.name])
+        distance, buffers = self._average(take, lend=read_only, without=shared)
+        means += buffers
+        if not anchored:
             self.distance = float(distance) if engine.step else None
         with torch.no_grad():
             swap = WeightSwap(engine, means, self._other_means())
         # No copy is needed: these tensors hold the means again whenever the swap is undone.
-        kept: dict[Hashable, Tensor] = dict(enumerate(swap.away))
+        kept: dict[Hashable, Tensor] = {k: away for k, away in enumerate(swap.away) if k not in shared}
         self.known.keep(kept | {"buffers": means[-1]})
         self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
         return swap
 
+    def _any_rank_holds(self) -> Comm[bool]:
+        """Whether a rank has written weights that the others do not know of yet, so that the anchors are out of date."""
+        engine = self.engine
+        holds = any(lane.holds for runner in engine.runners for lane in runner.lanes)
+        flag = torch.tensor([holds], dtype=torch.uint8, device=engine.flat.lanes[0].live.device)
+        return bool((yield engine.world.all_reduce_max(flag, "consensus")))
+
+    def _average(
+        self, take: Callable[[Lane, Tensor], None], lend: bool = False, without: Collection[int] = ()
+    ) -> tuple[Tensor, list[Tensor]]:
+        """Average the lanes part by part, as :meth:`Engine.consensus` does, and tell of the progress if that takes long."""
+        engine = self.engine
+        total, done = sum(lane.numel for lane in engine.flat.lanes), 0
+        began = told = time.perf_counter()
+
+        def take_and_tell(part: Lane, mean: Tensor) -> None:
+            nonlocal done, told
+            take(part, mean)
+            done += part.numel
+            now = time.perf_counter()
+            if now - told > NOTICEABLE and 0 < done < total:
+                told, left = now, (now - began) * (total - done) / done
+                rank_zero_info(f"averaging the model: {done / total:.0%}, about {as_seconds(round(left))} left")
+
+        average = CompressedMean(engine) if self.avoids_mean and not engine.run(self._any_rank_holds()) else None
+        engine.flat.reclaim()
+        try:
+            return engine.run(
+                engine.mean.consensus(
+                    engine.flat.lanes, engine.buffers, "consensus", take_and_tell, lend, average, without
+                )
+            )
+        finally:
+            engine.flat.hand_back()
+
     def _tell_cost(self, sent: int, seconds: float) -> None:
-        if self._told or sent < COSTLY:
+        if self._told or sent < COSTLY or seconds < NOTICEABLE:
             return
         self._told = True
-        free = self.module is not None and not self.anchored and has_anchors(self.engine.plan)
-        advice = (
-            "evaluate='anchor' takes the model of the last round instead" if free else "validate and save less often"
-        )
+        advice = "validate and save less often"
+        if self.module is not None and not self.anchored and has_anchors(self.engine.plan):
+            advice += ", or set the strategy's option evaluate to anchor, which uses the model of the last round"
         rank_zero_info(
-            f"each step with a validation or a checkpoint averages the replicas, which has cost {as_bytes(sent)} per rank and "
-            f"{as_seconds(seconds)} now; to send less, {advice}"
+            f"Averaging the model for a validation or a checkpoint has taken {as_seconds(seconds)} and sent {as_bytes(sent)}. "
+            f"To save this time, {advice}"
         )
 
     def _other_means(self) -> dict[Tensor, Tensor]:
@@ -195,7 +277,7 @@ class ConsensusModel:
                 tensor.data = shaped(value.clone() if len(part.fields) > 1 else value, tensor)
 
         others = self._other_means()
-        distance, means = engine.run(engine.consensus(take=settle))
+        distance, means = self._average(settle)
         self.distance = float(distance)
         with torch.no_grad():
             for tensor, mean in others.items():

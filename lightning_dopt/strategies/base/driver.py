@@ -10,10 +10,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from lightning_dopt._utils import later
+from lightning_dopt.comm.reminder import say
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
+from lightning_dopt.engine.placement import Offload
 from lightning_dopt.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, rank_zero_info
 from lightning_dopt.outer import roles_of
@@ -209,6 +212,9 @@ class LoopDriver:
         else:
             engine.run(engine.after_step())
         self.writes.synced()
+        if (notice := engine.placement.notice) is not None:
+            engine.placement.notice = None
+            say(f"[rank {engine.world.rank}] {notice}")
         if engine.fitter is not None and (rung := engine.fitter.news) is not None:
             engine.fitter.news = None
             options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
@@ -223,9 +229,17 @@ class LoopDriver:
 
     # ------------------------------------------------------------------ the end
 
-    def finish(self) -> None:
-        """Complete the plan at the end of training. Collective."""
+    def finish(self, as_it_is: bool = False) -> None:
+        """Complete the plan at the end of training. Collective.
+
+        Args:
+            as_it_is: Whether the weights must not move again, so that messages in flight are only waited for.
+        """
         self.warn_of_silence()
+        if as_it_is:
+            later.flush()
+            self.engine.run(self.engine.land())
+            return
         with self.padding.kept():
             self.engine.run(self.engine.finish())
 
@@ -301,13 +315,19 @@ class PlanDriver(LoopDriver):
         self.engine.masks.after_backward_every = EVERY if hooks or not self.automatic else None
 
 
+class MachineEngine(Engine):
+    """The engine among the devices of one machine, in a hosted run or at a bucket."""
+
+    within_machine = True
+
+
 def make_engine(
     plan: Plan,
     module: nn.Module,
     index: OptimizerIndex,
     world: World,
     average_buffers: bool,
-    offload: bool,
+    offload: Offload,
     engine: type[Engine] = Engine,
 ) -> Engine:
     """Create the engine of a module and its optimizers."""

@@ -14,13 +14,15 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_dopt import plans
+from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import fabric
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies import NAMES
-from lightning_dopt.strategies.base import checks, start
+from lightning_dopt.strategies.base import checks, machines, start
 from lightning_dopt.strategies.loops import calls
-from lightning_dopt.strategies.loops.run import Run
+from lightning_dopt.strategies.loops.run import Run, is_site
 from lightning_dopt.strategies.loops.weights import parameters_of
 from lightning_dopt.strategies.processes import rendezvous
 
@@ -63,8 +65,17 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         """Connect the ranks, and say meanwhile for whom this one waits."""
         self._set_world_ranks()
         timeout = self._timeout or timedelta(minutes=30)
-        with rendezvous.connecting(rendezvous.Place.of_strategy(self), timeout, self.root_device.type == "cpu"):
+        if self._process_group_backend is None and self._crosses_by_gloo():
+            self._process_group_backend = "gloo"
+        needs_gloo = self.root_device.type == "cpu" or self._process_group_backend == "gloo"
+        with rendezvous.connecting(rendezvous.Place.of_strategy(self), timeout, needs_gloo):
             super().setup_environment()
+
+    def _crosses_by_gloo(self) -> bool:
+        if self.num_nodes == 1 or is_site(self.plan, self._options.get("url")):
+            return False
+        plan = as_part("FabricStrategy", "plan", self.plan, Plan, plans.published())
+        return machines.crosses_by_gloo(plan, self.world_size)
 
     def setup_module(self, module: nn.Module) -> Any:
         """Give all ranks the weights of rank 0. The module is not wrapped."""

@@ -6,7 +6,6 @@ import atexit
 import math
 import os
 import sys
-import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -20,24 +19,25 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt import plans
-from lightning_dopt._utils import later
 from lightning_dopt._utils.checks import check_choice, check_duration, check_int
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.comm import Ledger, ProcessGroupWorld, SyncError, contributors, outside, plain
+from lightning_dopt.comm import Ledger, ProcessGroupWorld, SyncError, contributors, groups, outside, plain
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.engine import Engine, equal
+from lightning_dopt.engine.placement import Offload, check_offload
 from lightning_dopt.layouts import conform_states
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies._private import is_lost_connection
-from lightning_dopt.strategies.base import anchor_model, checks, consensus, embeddings, start
-from lightning_dopt.strategies.base.driver import LoopDriver, make_engine
+from lightning_dopt.strategies.base import anchor_model, checks, consensus, embeddings, machines, start
+from lightning_dopt.strategies.base.driver import LoopDriver, MachineEngine, make_engine
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.loops import calls, extras, signals
 from lightning_dopt.strategies.loops.collectives import UserCollectives
 from lightning_dopt.strategies.loops.loop import UserLoop, advance, counting_schedulers
 from lightning_dopt.strategies.loops.steps import Steps
 from lightning_dopt.strategies.loops.weights import Weights, plain_name
-from lightning_dopt.strategies.processes import failure, rendezvous, watch
+from lightning_dopt.strategies.processes import failure, rendezvous, stop_step, watch
 from lightning_dopt.strategies.resume import copies, own_paths, rank_store, replica_files, rng, tensors, whole_files
 from lightning_dopt.strategies.resume.replica_files import KEY
 from lightning_dopt.strategies.sites import hosted
@@ -65,15 +65,22 @@ class Run(Steps):
         model: On this rank's device, and not wrapped in DDP or FSDP.
         optimizer: Its optimizer, or several. Steps of the first are those that the plan counts.
         plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` there.
+            The name ``"slow_link"`` is a preset: ``evaluate`` and ``offload`` are ``"auto"`` unless you give them, and on several
+            machines the ranks of each form one replica.
         scaler: The ``GradScaler`` of float16 training.
         evaluate: What :meth:`mean_model` and checkpoints hold: ``"anchor"`` is the model of the last round, and sends no weights.
-        offload: Keep anchors, outer optimizers and error memories in main memory.
+            ``"auto"`` takes it where the mean of all replicas would hold up a run of ``slow_link``.
+        offload: Keep anchors, outer optimizers and error memories in main memory; ``"auto"`` if the device is short of memory.
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
         url: The folder or bucket of a run, as for :class:`SiteStrategy`.
         site_options: With an address: ``name``, ``min_sites``, ``quorum``, ``grace``, ``closer``, ``averaging``, ``pace`` and
             ``store_options`` of :class:`SiteStrategy`.
     """
 
+    plan: Plan
+    """The plan over the slow links."""
+    _preset: Mapping[str, Any] = {}
+    """The options that the name of the plan sets."""
     finished = interrupted = _started = _in_block = False
     left_out: frozenset[str] = frozenset()
     """Names of weights that need not be saved, such as the frozen base of LoRA."""
@@ -86,7 +93,10 @@ class Run(Steps):
         """Create a :class:`SiteRun` under ``dopt host`` and ``dopt join``, and for an address."""
         plan = args[2] if len(args) > 2 else options.get("plan")
         if cls.at_site or not is_site(plan, options.get("url")):
-            return super().__new__(cls)
+            run = super().__new__(cls)
+            if cls is Run and plan in (None, "slow_link"):
+                run._preset = {name: "auto" for name in ("evaluate", "offload") if name not in options}
+            return run
         if cls is not Run:
             raise ValueError(f"{cls.__name__}: derive it from SiteRun to train in a hosted run or at a bucket")
         from lightning_dopt.strategies.loops.site import SiteRun  # which derives from this class
@@ -100,8 +110,8 @@ class Run(Steps):
         plan: Plan | str | Path = "slow_link",
         *,
         scaler: Any = None,
-        evaluate: Literal["consensus", "anchor"] = "consensus",
-        offload: bool = False,
+        evaluate: Literal["auto", "consensus", "anchor"] = "consensus",
+        offload: Offload = False,
         timeout: timedelta | float = timedelta(minutes=30),
         url: str | Path | None = None,
         site_options: Mapping[str, Any] | None = None,
@@ -115,12 +125,15 @@ class Run(Steps):
         module = self.weights.module
         scaler = scaler if scaler is not None and scaler.is_enabled() else None
         self.loop = UserLoop(module, inner, scaler)
-        self._anchored = check_choice("attach", "evaluate", evaluate, ("consensus", "anchor")) == "anchor"
+        evaluate = self._preset.get("evaluate", evaluate)
+        offload = self._preset.get("offload", offload)
+        self._evaluate = check_choice("attach", "evaluate", evaluate, ("consensus", "anchor", "auto"))
+        self._offload = check_offload("attach", offload)
         self.timeout = check_duration("attach", "timeout", timeout)
         self.device = inner[0].param_groups[0]["params"][0].device
         among_ranks = self._choose_plan(plan, url, dict(site_options or {}))
         checks.check_optimizers(among_ranks, inner, "", "GradScaler" if scaler else "")
-        _connect_ranks(self.device, self.timeout)
+        _connect_ranks(self.device, self.timeout, among_ranks)
         self.global_rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.node_rank = int(os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK", self.global_rank)))
         self.checkpoint_io, self.store = whole_files.WholeFiles(), rank_store.RankStore(self)
@@ -128,12 +141,13 @@ class Run(Steps):
         with calls.before_the_run("attach"):
             checks.refuse_unequal_ranks(f"{among_ranks!r}, {evaluate=}", module, {})
             start.share_start(module)
-        world = self.world = ProcessGroupWorld(self.timeout)
+        self._among_ranks = among_ranks
+        self._follows_machines = isinstance(plan, str) and among_ranks == plans.slow_link()
+        world = self.world = self._make_world()
         world.ledger = self.ledger = Ledger(outside=outside.tally())
         """The bytes that this rank has sent, and the seconds that it has waited."""
-        make = partial(make_engine, among_ranks, module, world=world, average_buffers=True, offload=offload)
-        super().__init__(LoopDriver(self.loop, make), model)
-        self.consensus = consensus.ConsensusModel(self.engine, module)
+        super().__init__(LoopDriver(self.loop, self._make_engine), model)
+        self._make_consensus()
         self.values: dict[str, Any] = {}
         """The plain values of checkpoints, such as the epoch: those of :meth:`resume`, updated by :meth:`save`."""
         self.save_at_signal: Callable[[], Any] | None = None
@@ -150,16 +164,47 @@ class Run(Steps):
         self._hooks.callback(atexit.unregister, self._at_exit)
         self._enter()
 
+    def _make_world(self) -> ProcessGroupWorld:
+        """Connect the ranks for the plan. On several machines, ``slow_link`` follows their layout."""
+        if not machines.crosses_by_gloo(self._among_ranks, self.world_size):
+            return ProcessGroupWorld(self.timeout)
+        per_machine = machines.ranks_per_machine()
+        if per_machine == self.world_size:
+            return ProcessGroupWorld(self.timeout)
+        if self._follows_machines:
+            self._set_within(per_machine)
+        world = ProcessGroupWorld(self.timeout, "gloo")
+        world.site_backend = groups.fastest_backend(self.device)
+        return world
+
+    def _set_within(self, within: int) -> bool:
+        """Let so many ranks form a replica, and return whether that is a change."""
+        plan = _slow_link_within(within)
+        if plan == self._among_ranks:
+            return False
+        self.plan = self._among_ranks = plan
+        self._may_clip_first = True
+        machines.tell_replicas(within)
+        return True
+
+    def _make_engine(self, index: OptimizerIndex) -> Engine:
+        kind = MachineEngine if self.at_site else Engine
+        return make_engine(self._among_ranks, self.loop.module, index, self.world, True, self._offload, kind)
+
+    def _make_consensus(self) -> None:
+        self.consensus = consensus.ConsensusModel(self.engine, self.loop.module)
+        self.consensus.evaluate = self._evaluate
+        self.consensus.is_last_step = lambda: self._result_step == self.step or self.has_ended
+
     def _choose_plan(self, plan: Any, url: str | Path | None, site_options: State) -> Plan:
         """Return the plan among the ranks."""
         if site_options:
             raise ValueError(f"attach(site_options={site_options!r}): needs an address, `dopt host` or `dopt join`")
         plan = embeddings.with_dense_tables(as_part("attach", "plan", plan, Plan, plans.published()), self.loop.module)
-        if self._anchored:
+        if self._evaluate == "anchor":
             anchor_model.check_anchors("attach", plan)
         checks.refuse_unmeasured_errors(plan, [])
-        self.plan: Plan = plan
-        """The plan over the slow links."""
+        self.plan = plan
         return self.plan
 
     def _watch_ranks(self) -> None:
@@ -168,8 +213,7 @@ class Run(Steps):
             store, world.rank, world.size, waiting_step=lambda: world.waiting_step, waits=self.ledger.waits.oldest
         )
         world.diagnose = self.watch.diagnose
-        # A store may outlive a run, and under torchrun even the processes.
-        own = dist.PrefixStore(f"dopt/{plain.broadcast(uuid.uuid4().hex, 0)}", store)  # type: ignore[attr-defined, arg-type]
+        own = stop_step.store_of_run()
         self._calls = calls.Calls(own, self.watch)
         self._signal = signals.StopStep(own, world.rank, world.size, self.timeout)
         self._hooks.callback(self._signal.close)
@@ -260,7 +304,7 @@ class Run(Steps):
 
     def _reconnect(self) -> None:
         self.driver.reconnect()
-        self.consensus = consensus.ConsensusModel(self.engine, self.loop.module)
+        self._make_consensus()
 
     def _replace_optimizer(self, position: int, optimizer: Optimizer) -> None:
         """Continue the plan as after a resume, with another optimizer."""
@@ -369,9 +413,10 @@ class Run(Steps):
         return self.consensus.shown
 
     def _show(self, validates: bool) -> None:
-        self.consensus.anchored = self._anchored and self._result_step != self.step
+        is_result = self._evaluate == "anchor" and self._result_step == self.step
+        self.consensus.evaluate = "consensus" if is_result else self._evaluate
         self.consensus.show()
-        if not self._anchored:  # an anchor lacks the last steps
+        if not self.consensus.anchored:  # an anchor lacks the last steps
             self._result_step = self.step
 
     def _hide(self) -> None:
@@ -390,11 +435,9 @@ class Run(Steps):
 
     def _complete(self) -> None:
         if self._result_step == self.step:  # this mean was evaluated or saved, and must not move again
-            later.flush()
-            self.engine.run(self.engine.land())
-            self.driver.warn_of_silence()
+            self.driver.finish(as_it_is=True)
             return
-        self.driver.finish()
+        self.driver.finish(as_it_is=self.consensus.compresses_final_mean)
         self.driver.writes.synced()
         self._result_step = self.step
 
@@ -403,7 +446,6 @@ class Run(Steps):
         if not self.finished:
             self.complete()
             self.engine.run(self.driver.copies.unite(self.engine))
-            self.consensus.anchored = False
             self.consensus.leave()
             self._disconnect()
 
@@ -469,6 +511,7 @@ class Run(Steps):
             self._stop()
 
     def _stop(self) -> NoReturn:
+        self.consensus.is_stopping = lambda: True
         save = self.save_at_signal or self._save_beside
         if save is None:
             rank_zero_warn(
@@ -513,6 +556,10 @@ class Run(Steps):
     def load_state_dict(self, state: State) -> None:
         """Continue exactly where :meth:`state_dict` was taken on this rank."""
         self.engine.run(self.engine.land())
+        if self._follows_machines:
+            begun = machines.within_as_begun(state["engine"]["plan"], _slow_link_within, self.world_size)
+            if begun is not None and self._set_within(begun):
+                self._reconnect()
         self._load_weights(state)
         names = {key: list(map(plain_name, state["engine"].get(key, ()))) for key in ("zero_rates", "masked")}
         self.engine.load_state_dict(state["engine"] | names)  # earlier releases took the names of a compiled model
@@ -659,15 +706,23 @@ def _saved(path: Any, save: Callable[[Any], None]) -> Any:
     return path
 
 
-def _connect_ranks(device: torch.device, timeout: timedelta) -> None:
+def _slow_link_within(within: int) -> Plan:
+    return plans.slow_link(within=within)
+
+
+def _connect_ranks(device: torch.device, timeout: timedelta, plan: Plan) -> None:
     if device.type == "cuda":
         torch.cuda.set_device(device)
     if not dist.is_initialized():
         failure.warn_of_stale_addresses()
         store = None if "WORLD_SIZE" in os.environ else dist.HashStore()  # type: ignore[attr-defined]
         alone: State = {} if store is None else {"store": store, "rank": 0, "world_size": 1}
-        with rendezvous.connecting(rendezvous.Place.of_environment(), timeout, device.type != "cuda"):
-            dist.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=timeout, **alone)
+        place = rendezvous.Place.of_environment()
+        backend = groups.fastest_backend(device) if device.type == "cuda" else "gloo"
+        if place is not None and not place.one_machine and machines.crosses_by_gloo(plan, place.size):
+            backend = "gloo"
+        with rendezvous.connecting(place, timeout, backend == "gloo"):
+            dist.init_process_group(backend, timeout=timeout, **alone)
 
 
 def _refuse_unsuitable(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:

@@ -37,6 +37,8 @@ class Steps:
     _after_step: Callable[[], None]
     _replace_optimizer: Callable[[int, Optimizer], None]
     _collectives: UserCollectives | None = None
+    _may_clip_first = False
+    """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
 
     def __init__(self, driver: LoopDriver, model: nn.Module) -> None:
         self.driver, self.model = driver, model
@@ -148,7 +150,8 @@ class Steps:
             raise ValueError("attach(scaler=None): a GradScaler skips steps on some ranks only; pass it as scaler")
         position = self.driver.position(optimizer)
         gradient, version = self._newest.get(position, (None, 0))
-        if gradient is not None and gradient._version != version and (position in self._synced) == self._directs:
+        is_changed = gradient is not None and gradient._version != version and not self._may_clip_first
+        if is_changed and (position in self._synced) == self._directs:
             when = "before" if self._directs else "after"  # the sync of such a plan makes steps of the gradients
             raise ValueError(f"attach: this plan needs gradients to be clipped or scaled {when} run.sync_gradients()")
         self.sync_gradients(optimizer)

@@ -82,7 +82,8 @@ class PlannedStrategy(ReplicaStrategy):
             check_float("PlannedStrategy", "step_seconds", step_seconds, 0.0, open_low=True)
         self.step_seconds = step_seconds
         self.pretrained = None if pretrained is None else check_flag("PlannedStrategy", "pretrained", pretrained)
-        super().__init__(plan=plan_of("ddp", {}), link=link, **options)
+        evaluate = options.pop("evaluate", "auto")  # as SlowLinkStrategy, which the planner may choose
+        super().__init__(plan=plan_of("ddp", {}), link=link, evaluate=evaluate, **options)
         self.choice: Choice | None = None
         """The measurements and the choice; ``None`` before the first step, and in a resumed run."""
         self._chosen: Chosen | None = None
@@ -337,10 +338,11 @@ class PlannedStrategy(ReplicaStrategy):
         self._connect()
         engine = self.engine
         assert engine is not None
-        engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}})
+        engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, "began": old.began})
         self._signal.late = self.plan.overlaps or self.leave_out > 0
         at_once = self.in_step and engine.together and not self._signal.late
         self._signal.exchange_now = self._exchange_now if at_once else None
+        self._stop_between_rounds()
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, self._trainer.callbacks)
 

@@ -13,6 +13,8 @@ from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import SIGTERMException
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.processes.acknowledge import Acknowledgment
+from lightning_dopt.strategies.processes.stop_step import StepAgreement, store_of_run
+from lightning_dopt.strategies.processes.watch import Watch
 
 PATIENCE = 10.0
 """Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
@@ -42,7 +44,7 @@ class StopSignal:
     agree: a long step or validation must not cost the checkpoint.
 
     With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
-    step, and its result is used before the next.
+    step, and its result is used before the next. If that takes too long, see :meth:`agree_through_store`.
 
     Args:
         trainer: The Trainer, before it registers its signal handlers.
@@ -70,6 +72,7 @@ class StopSignal:
         self._pending: Callable[[], bool] | None = None
         self._timer: threading.Timer | None = None
         self._tries = 0
+        self._is_due: Callable[[], bool] | None = None
         self._warned: float | None = None
         self._saved = -ONCE
         self._signaled: float | None = None
@@ -85,6 +88,15 @@ class StopSignal:
             lines[signal.SIGINT] = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
         self._acknowledgment = Acknowledgment(lines if trainer.local_rank == 0 else {})
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
+
+    def agree_through_store(self, watch: Watch, step: Callable[[], int]) -> None:
+        """Let ranks find a step between two syncs, once a signal is :data:`STOP_EARLY` seconds old. Collective."""
+        agreement = StepAgreement(store_of_run(), watch.rank, watch.size, PATIENCE, self._is_overdue)
+        watch.poll_signals = agreement.poll
+        self._is_due = lambda: agreement.is_due(step())
+
+    def _is_overdue(self) -> bool:
+        return self._signaled is not None and time.monotonic() - self._signaled > STOP_EARLY
 
     def undo(self) -> None:
         """Restore the signal handlers after ``fit``.
@@ -156,10 +168,13 @@ class StopSignal:
         Raises:
             SIGTERMException: a rank has got SIGTERM.
             KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
+            SyncError: another rank does not answer after a signal.
         """
         if self._warned is not None and self.alone():
             self.requeue()
-        stop = self._exchanged() if self.syncs_next() else self._exchanged_early()
+        stop = self._is_due is not None and self._is_due()
+        if not stop:
+            stop = self._exchanged() if self.syncs_next() else self._exchanged_early()
         self.agreed = stop
         if stop and self._interrupted:
             raise KeyboardInterrupt
@@ -169,7 +184,7 @@ class StopSignal:
 
     def _gives_up(self) -> bool:
         """Whether this rank stops alone, after another try to agree on SIGTERM."""
-        if self._signaled is None or self._interrupted:
+        if self._signaled is None or self._interrupted or self._is_due is not None:
             return False
         self._tries += 1
         return time.monotonic() - self._signaled > PATIENCE and (not self.late or self._tries > LATE_BATCHES)
@@ -189,6 +204,6 @@ class StopSignal:
         if self.exchange_now is None or (self._signaled is None and self._warned is None):
             return False
         now = time.monotonic()
-        stop = self._signaled is not None and now - self._signaled > STOP_EARLY
+        stop = self._is_overdue()
         save = self._warned is not None and now - self._warned > REQUEUE_PATIENCE
         return (stop or save) and self.exchange_now(stop)

@@ -80,6 +80,8 @@ class Watch:
         """The collective outside the plan that this rank waits for."""
         self.on_poll: Callable[[], None] = lambda: None
         """Called by the thread every ``poll`` seconds."""
+        self.poll_signals: Callable[[], None] = lambda: None
+        """Likewise, to look whether another rank has got a signal."""
 
     def start(self) -> None:
         """Start to watch, and delete earlier notes of this rank."""
@@ -106,6 +108,7 @@ class Watch:
     def stop(self, wait: float = 0.0) -> None:
         """Stop watching: the run has ended. Give a request to the store up to ``wait`` seconds to return."""
         self._stop.set()
+        self.poll_signals = lambda: None  # it would keep the Trainer alive
         if wait and self._thread is not None:
             self._thread.join(wait)
 
@@ -312,6 +315,8 @@ class Watch:
             step = self._out_of_step(step, resting)
             if has_store:
                 self.on_poll()
+                with contextlib.suppress(RuntimeError):  # the store has ended, which the next pass reports
+                    self.poll_signals()
             others = {r: n for r, n in failed.items() if r != self.rank and (r == 0 or not self.tolerant)}
             if not others or self.saving:
                 failed_at = None

@@ -28,7 +28,7 @@ class Agreement(Collectives):
     """Ranks with an engine each. They exchange a few numbers where they synchronize anyway, and act on them alike."""
 
     plan: Plan
-    evaluate: Literal["consensus", "anchor", "local"]
+    evaluate: Literal["auto", "consensus", "anchor", "local"]
     consensus: ConsensusModel | None = None
     pacer: Pacer | None = None
     _changes: Changes | None = None

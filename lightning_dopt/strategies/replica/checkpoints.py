@@ -86,6 +86,7 @@ class ReplicaCheckpoints:
         self._ended = True
         s = self.strategy
         settled = s.engine is not None and s.engine.at_rest and not any(sync.when.at_end for sync in s.plan)
+        settled = settled or (s.consensus is not None and s.consensus.compresses_final_mean)
         if self.survives_fit and settled and not s.plan.last_round and s.evaluate != "local":
             return  # nothing changes any more
         assert s.consensus is not None

@@ -75,7 +75,7 @@ class ReplicaEvaluation(Agreement):
             return
         self._compare_places(Place.END)
         self._checkpoints.end()  # before finish() changes the state from which training can be resumed
-        self.driver.finish()
+        self.driver.finish(as_it_is=self.consensus.compresses_final_mean)
         for parameter in self.driver.engine.parameters.values():  # frees memory for the mean
             parameter.grad = None
         if self.evaluate != "local":

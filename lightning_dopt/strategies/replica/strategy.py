@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from lightning_dopt import plans
-from lightning_dopt._utils.checks import check_choice, check_flag, check_int
+from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm import Link, ProcessGroupWorld, SyncError
@@ -20,6 +20,7 @@ from lightning_dopt.comm.links import REST, OnLostPeer, make_links
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
+from lightning_dopt.engine.placement import Offload, check_offload
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -43,6 +44,7 @@ from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.embeddings import with_dense_tables
+from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.start import share_start
@@ -67,11 +69,13 @@ class ReplicaStrategy(ReplicaEvaluation):
         plan: A complete plan instead, for example ``plans.diloco(sync_every=100)``, or the name of a method: ``"k_gt"``.
         evaluate: The model that is validated: ``"consensus"`` swaps in the mean of all replicas during validation and leaves it
             in the module after ``fit``; ``"anchor"`` validates and saves the model of the last round instead, which sends
-            no weights, and takes the mean only at the end; ``"local"`` keeps each rank's own weights.
+            no weights, and takes the mean only at the end; ``"local"`` keeps each rank's own weights. ``"auto"`` is
+            ``"consensus"``, unless that would hold up a run of ``slow_link``: then ``"anchor"``, with a compressed final mean.
         buffers: ``"average"`` averages floating point buffers (BatchNorm statistics, by the law of total variance) whenever
             the plan's first sync runs, ``"local"`` never does; the consensus model always holds their average.
         offload: Keep anchors, outer optimizers and error memories in main memory (pinned for CUDA) instead of on the parameters'
             device; they pass through it in parts. Buckets of gradients with a memory are then sent after backward, one by one.
+            ``"auto"`` offloads the state of rounds if the device is short of memory.
         clock: Which optimizer's steps count, if there are several (index as in ``configure_optimizers``).
         pace: ``LocalSteps(H, dynamic=True)`` lets slow ranks take fewer steps per round of ``H``, so that other ranks wait less.
             A slow rank takes all steps with communication, so these must be few. It does not train on the batches of the
@@ -114,9 +118,9 @@ class ReplicaStrategy(ReplicaEvaluation):
         self,
         *syncs: Sync | Plan,
         plan: Plan | str | None = None,
-        evaluate: Literal["consensus", "anchor", "local"] = "consensus",
+        evaluate: Literal["auto", "consensus", "anchor", "local"] = "consensus",
         buffers: Literal["average", "local"] = "average",
-        offload: bool = False,
+        offload: Offload = False,
         clock: int = 0,
         pace: LocalSteps | None = None,
         measure_every: int = 0,
@@ -147,12 +151,12 @@ class ReplicaStrategy(ReplicaEvaluation):
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
             self.plan = self.plan.with_options(fit_link=False)
-        check_choice(name, "evaluate", evaluate, ("consensus", "anchor", "local"))
+        check_choice(name, "evaluate", evaluate, ("consensus", "anchor", "local", "auto"))
         if evaluate == "anchor":
             check_anchors(name, self.plan)
         self.evaluate = evaluate
         self.buffer_policy = check_choice(name, "buffers", buffers, ("average", "local"))
-        self.offload = check_flag(name, "offload", offload)
+        self.offload = check_offload(name, offload)
         self.clock_index = check_int(name, "clock", clock, 0)
         self.pace = pace
         check_pace(name, pace, self.plan)
@@ -268,9 +272,18 @@ class ReplicaStrategy(ReplicaEvaluation):
         early = self._exchange_now if self.in_step and self.engine.together else None
         late = self.plan.overlaps or self.leave_out > 0
         self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
+        self._stop_between_rounds()
         trainer.callbacks.insert(0, BeforeCallbacks(self, not self.driver.idle))
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, trainer.callbacks)
+
+    def _stop_between_rounds(self) -> None:
+        """Let ranks answer a signal without the two rounds that a plan with overlap would need for that. Collective."""
+        assert self.engine is not None
+        assert self._signal is not None
+        if self.plan.overlaps and self.in_step and self.engine.together and self._watch is not None:
+            with self._name_failed_rank("comparison of options"):
+                self._signal.agree_through_store(self._watch, lambda: self._step)
 
     def on_train_start(self) -> None:
         """Also note the step with which this fit begins."""
@@ -299,12 +312,22 @@ class ReplicaStrategy(ReplicaEvaluation):
             self.driver.reconnect()
         self.engine = self.driver.engine
         self.consensus = self.consensus_class(self.engine, module)
-        self.consensus.anchored = self.evaluate == "anchor"
+        self.consensus.evaluate = self.evaluate
+        self.consensus.is_last_step = self._is_last_step
+        self.consensus.is_stopping = self._is_stopping
         self._changes = Changes(module)
         measures = self.pace is not None or self.measure_every > 0
         self._has_local_steps = self.driver.idle and not (measures or self.driver.index.several)
         if self.pacer is not None:
             self.pacer.engine = self.engine
+
+    def _is_last_step(self) -> bool:
+        """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
+        trainer = self._trainer
+        return 0 < trainer.max_steps <= trainer.global_step or TrainerLoop(trainer).in_last_batch
+
+    def _is_stopping(self) -> bool:
+        return self._signal is not None and (self._signal.agreed or self._signal.saving)
 
     @property
     def _on_write(self) -> OnWrite:

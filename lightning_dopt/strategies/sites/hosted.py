@@ -34,8 +34,8 @@ _FOR_THE_MACHINE = frozenset(
 )
 """Options of the ranks within one machine. They keep their meaning."""
 _ALREADY_SO: dict[str, tuple[Any, ...]] = {
-    "evaluate": ("consensus", "anchor"),
-    "offload": (True, False),
+    "evaluate": ("auto", "consensus", "anchor"),
+    "offload": ("auto", True, False),
     "shard_outer": (True, False),
     "last_round": (True,),
     "state_dtype": ("float32",),

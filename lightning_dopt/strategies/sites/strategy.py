@@ -31,6 +31,7 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.driver import MachineEngine
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -319,6 +320,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     Raises:
         ValueError: an option or a plan that cannot work; before training, a run with another secret, plan or model.
     """
+
+    _engine_class = MachineEngine
 
     @classmethod
     def _replacement(cls, *args: Any, **options: Any) -> Any:

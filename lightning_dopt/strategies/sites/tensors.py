@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -10,11 +11,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_dopt._utils.memory import lack_on_host
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests, same_but_for_rounding
 from lightning_dopt.slots import distinct, has_mean, real
 from lightning_dopt.strategies.sites.runtime.options import OWNER
+
+HOST_COPIES = 3
+"""Copies of the trained weights that rank 0 keeps: the shared model, outer momentum, and error feedback or a message."""
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -58,6 +63,16 @@ class SiteTensors:
         self._own: dict[str, Tensor] | None = None
         self._shown: list[int] = []
         self._values: Mapping[str, Tensor] = {}
+        if self.leads:
+            self._check_host()
+
+    def _check_host(self) -> None:
+        """Refuse a machine that the system would kill in its first rounds."""
+        count = sum(map(math.prod, self.parameters.values()))
+        if lack := lack_on_host(HOST_COPIES * count * self.dtype.itemsize):
+            raise ValueError(
+                f"{OWNER}: the shared model with its state {lack}; train LoRA adapters, or take a machine with more memory"
+            )
 
     @property
     def names(self) -> list[str]:

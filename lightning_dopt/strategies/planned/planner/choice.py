@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+import torch
+
 from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt._utils.units import as_bytes
 from lightning_dopt.comm.link import Link
@@ -68,6 +70,8 @@ def choose(
     copy_speed: float = COPY_SPEEDS["gpu"],
     memory: float | None = None,
     other_memory: float = 0.0,
+    dtype: torch.dtype = torch.float32,
+    offloads: bool = False,
 ) -> Choice:
     """Choose the method that is expected to reach the loss of data parallel training (DDP) first.
 
@@ -96,6 +100,8 @@ def choose(
         copy_speed: Bytes that the device copies per second, for the time of encoding; the default is that of a GPU.
         memory: Bytes of memory of a rank's device. Methods that need more are left out. ``None`` means unknown.
         other_memory: Bytes of it that frozen weights and activations take.
+        dtype: Type of the weights, for the memory.
+        offloads: Whether ``slow_link`` keeps its state on the host if the device has no room for it.
 
     Raises:
         ValueError: a number out of range.
@@ -116,6 +122,8 @@ def choose(
         copy_speed=copy_speed,
         memory=memory,
         other_memory=other_memory,
+        dtype=dtype,
+        offloads=offloads,
     )
     run.check("choose")
     return choose_for(run, prefer, max_loss)

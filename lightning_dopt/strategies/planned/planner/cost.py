@@ -16,7 +16,8 @@ from lightning_dopt import plans
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
-from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.engine import shared_model
+from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
 from lightning_dopt.ladder import FRAGMENTS, Rung
 from lightning_dopt.plan import Plan, Sync
@@ -164,7 +165,11 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
         for wait, transfer, speed in zip(waiting, evidence.TRANSFER.range, evidence.ENCODING_SPEED.range, strict=True)
     )
     means, last = _means(method, every, run)
-    mean = all_reduce_bytes(4 * run.count, run.n)
+    mean_size, senders = 4 * run.count, run.n
+    if method == "slow_link" and run.count >= shared_model.LARGE:  # as evaluate="auto" does in fixed rounds
+        means, mean_size = 1, shared_model.compressed_bytes(run.count)
+        senders //= int(options.get("within", 1))
+    mean = all_reduce_bytes(mean_size, senders)
     return Candidate(
         method,
         options,
@@ -174,10 +179,10 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
         run.steps,
         final_bytes=last * mean,
         mean_bytes=(means - last) * mean,
-        mean_seconds=means * run.link.all_reduce(4 * run.count, run.n),
+        mean_seconds=means * run.link.all_reduce(mean_size, senders),
         step_range=(low, high),
         exponent=evidence.exponent(run.steps),
-        memory=int(4 * run.count * ADAM_COPIES + _plan_bytes(method, options, run) + run.other_memory),
+        memory=_memory(method, options, run),
     )
 
 
@@ -305,14 +310,22 @@ def in_one_message(plan: Plan) -> Plan:
 # ---------------------------------------------------------------------- memory
 
 
-def _plan_bytes(method: str, options: Options, run: Run) -> int:
-    """Bytes of a plan's state, messages and scratch. They do not depend on the length of rounds."""
+def _memory(method: str, options: Options, run: Run) -> int:
+    """Bytes on the device, with a plan's state, messages and scratch. They do not depend on the length of rounds."""
+    if method == "ddp" and run.dtype.itemsize == 2:  # its buckets have the type of the weights
+        return int(run.weight_bytes * (ADAM_COPIES + 1) + run.other_memory)
     kind = {name: value for name, value in options.items() if name not in ("sync_every", "overlap")}
     kind |= {"within": 2} if "within" in kind else {}
     shapes = tuple((name, tuple(shape)) for name, shape in run.coarse.items())
-    return _bytes_of_kind(method, tuple(kind.items()), shapes)
+    cost = _one_step(method, tuple(kind.items()), shapes, run.dtype)
+    needed = int(run.weight_bytes * ADAM_COPIES + sum(cost.memory.values()) + run.other_memory)
+    if method == "slow_link" and run.offloads and needed > (run.memory or math.inf):
+        return needed - cost.offloaded
+    return needed
 
 
 @functools.lru_cache(64)
-def _bytes_of_kind(method: str, options: tuple[tuple[str, Any], ...], shapes: tuple[tuple[str, Any], ...]) -> int:
-    return sum(forecast(plan_of(method, dict(options)), 4, dict(shapes), steps=1).memory.values())
+def _one_step(
+    method: str, options: tuple[tuple[str, Any], ...], shapes: tuple[tuple[str, Any], ...], dtype: torch.dtype
+) -> Forecast:
+    return forecast(plan_of(method, dict(options)), 4, dict(shapes), steps=1, dtype=dtype)

@@ -94,7 +94,7 @@ def _advice(choice: Choice) -> list[str]:
     memory = run.memory or LARGE_DEVICE
     if least > memory:
         verdict = "does not fit" if run.memory else "does not fit on a large GPU"
-        lines.append(f"{verdict}: {too_large(least, memory, 4 * run.count, run.within)}")
+        lines.append(f"{verdict}: {too_large(least, memory, run.weight_bytes, run.within)}")
     elif best.memory > memory:
         lines.append(f"memory: a rank needs {as_bytes(best.memory)}; give the device's with memory= or --memory")
     fastest = choice.candidates[0]
@@ -145,7 +145,7 @@ def _assumptions(choice: Choice) -> list[str]:
         f"{exponent.low:.2g} to {exponent.high:.2g}",
         f"times assume: a steady link, a backward pass of {as_seconds(backward)} in which gradients travel, copies at "
         f"{as_bytes(run.copy_speed)}/s, {run.evaluations() - 1} validations or checkpoints before the end",
-        f"memory assumes: float32, Adam, {activations}",
+        f"memory assumes: {str(run.dtype).removeprefix('torch.')}, Adam, {activations}",
     ]
 
 
@@ -171,7 +171,7 @@ def _cells(candidate: Candidate) -> str:
 def _alone(run: Run) -> str:
     """The row of one machine that takes the batches of all."""
     seconds = run.alone_seconds
-    memory = as_bytes(4 * run.count * ADAM_COPIES + run.other_memory)
+    memory = as_bytes(run.weight_bytes * ADAM_COPIES + run.other_memory)
     cost = as_seconds(seconds / run.steps), as_seconds(seconds), as_bytes(0), as_bytes(0), memory
     return _row("one machine, batches accumulated", *cost, "0", _span(seconds, seconds))
 

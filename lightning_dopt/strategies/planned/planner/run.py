@@ -7,6 +7,8 @@ from collections import defaultdict
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 
+import torch
+
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.comm.link import Link
 from lightning_dopt.engine.forecast import Shapes
@@ -35,6 +37,8 @@ class Run:
     copy_speed: float = COPY_SPEEDS["gpu"]
     memory: float | None = None
     other_memory: float = 0.0
+    dtype: torch.dtype = torch.float32
+    offloads: bool = False
 
     def check(self, owner: str) -> None:
         """Check the ranges of all fields.
@@ -65,6 +69,11 @@ class Run:
     def count(self) -> int:
         """Number of trainable elements."""
         return sum(math.prod(shape) for shape in self.parameters.values())
+
+    @property
+    def weight_bytes(self) -> int:
+        """Bytes of the trainable weights."""
+        return self.count * self.dtype.itemsize
 
     @cached_property
     def coarse(self) -> Shapes:

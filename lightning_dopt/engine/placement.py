@@ -1,0 +1,156 @@
+"""Chooses where a rank keeps anchors, outer momentum and error memories: the rule of ``offload="auto"``.
+
+The activations are unknown until a step has run. So large state begins on the host, and moves to the device before the first round
+if the steps have left ample room there. Results do not depend on the place, so each rank chooses for itself.
+"""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._utils import memory
+from lightning_dopt._utils.units import as_bytes
+from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.plan import Plan
+
+Offload = bool | Literal["auto"]
+
+NEGLIGIBLE = 0.02
+"""Share of the device up to which state is never offloaded, such as that of LoRA."""
+HEADROOM = 1.5
+"""Factor on the peak of the first steps. It leaves room for longer batches, messages and validation."""
+TRAINING_COPIES = 4
+"""Weights, gradients and two moments of Adam."""
+
+
+class DeviceMemory(NamedTuple):
+    """The memory of an accelerator, in bytes."""
+
+    capacity: int
+    """All that this process can use."""
+    peak: int
+    """The most that it has used."""
+
+
+def device_memory(device: torch.device) -> DeviceMemory | None:
+    """Ask an accelerator for its memory; ``None`` for devices that do not tell, such as the CPU."""
+    functions = functions_of(device)
+    if not hasattr(functions, "mem_get_info"):
+        return None
+    free, _ = functions.mem_get_info(device)  # without what torch's allocator has reserved
+    return DeviceMemory(free + functions.memory_reserved(device), functions.max_memory_reserved(device))
+
+
+def fits(state: int, device: DeviceMemory) -> bool:
+    """Return whether a plan's state is kept on a device."""
+    return state <= NEGLIGIBLE * device.capacity or HEADROOM * device.peak + state <= device.capacity
+
+
+def check_offload(owner: str, offload: Offload) -> Offload:
+    """Return the value of the option.
+
+    Raises:
+        ValueError: it is none of the three.
+    """
+    if not isinstance(offload, bool) and offload != "auto":
+        raise ValueError(f"{owner}(offload={offload!r}): must be True or False, or 'auto'")
+    return offload
+
+
+def state_bytes(plan: Plan, parameters: Mapping[str, Tensor]) -> int:
+    """Return the bytes that a rank keeps for the syncs of parameters, with one momentum for each outer optimizer."""
+    total = 0
+    narrow = getattr(torch, plan.state_dtype).itemsize
+    for sync in plan:
+        if sync.what.slot != "parameters":
+            continue
+        count = sum(parameters[name].numel() for name in selected(sync, parameters))
+        site = sync.topology.site_size or 1
+        if sync.signal == "delta" or sync.outer is not None:
+            total += 4 * count
+        if sync.outer is not None:
+            total += narrow * count // (site if plan.shard_outer else 1)
+        if as_compressor(sync.codec)[1] is not None:
+            total += narrow * count // site
+    return total
+
+
+class Placement:
+    """The place of one rank's state.
+
+    Args:
+        offload: The user's option.
+        plan: The plan.
+        parameters: The trained parameters.
+
+    Raises:
+        ValueError: the state needs the host, which has no room for it.
+    """
+
+    def __init__(self, offload: Offload, plan: Plan, parameters: Mapping[str, Tensor]) -> None:
+        self.on_host = check_offload("Engine", offload) is True
+        self.is_open = False
+        """Whether :meth:`settle` has yet to be called."""
+        self.pinned = self.on_host
+        """Whether the host's memory is pinned. Torch never returns such memory, so it waits for :meth:`settle`."""
+        self.notice: str | None = None
+        """A choice that the user has not been told of."""
+        self._device = next((p.device for p in parameters.values()), torch.device("cpu"))
+        device = device_memory(self._device)
+        if device is None:
+            return
+        self._state = state_bytes(plan, parameters)
+        if not self.on_host and self._state <= NEGLIGIBLE * device.capacity:
+            return
+        weights = sum(p.nbytes for p in parameters.values())
+        may_fit = TRAINING_COPIES * weights + self._state <= device.capacity
+        if offload is False:
+            if not may_fit:
+                warnings.warn(
+                    f"offload=False: the plan's state ({as_bytes(self._state)}) will not fit on {self._device} with the weights, "
+                    "gradients and Adam; set offload='auto'",
+                    stacklevel=2,
+                )
+            return
+        sites = [sync.topology.site_size or 1 for sync in plan]
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", max(sites, default=1)))
+        needed = self._state + weights  # the replica's weights wait there during a validation
+        lack = memory.lack_on_host(needed, ranks)
+        # Torch rounds each pinned block up to a power of two.
+        self._may_pin = not memory.lack_on_host(2 * needed, ranks)
+        self.pinned = self.pinned and self._may_pin
+        if not lack:
+            self.is_open = not self.on_host
+            self.on_host = True
+        elif not self.on_host and may_fit:
+            self.notice = f"{self._subject} stay on {self._device}, because offloading {lack}"
+        else:
+            raise ValueError(
+                f"offload={offload!r}: keeping the shared model and its state off {self._device} {lack}; train LoRA adapters, "
+                "set state_dtype='bfloat16', or take a machine with more memory"
+            )
+
+    @property
+    def _subject(self) -> str:
+        return f"offload='auto': the shared model and its state ({as_bytes(self._state)})"
+
+    def settle(self) -> None:
+        """Choose for good, after at least one whole step."""
+        device = device_memory(self._device)
+        assert device is not None
+        self.is_open = False
+        self.on_host = not fits(self._state, device)
+        self.pinned = self.on_host and self._may_pin
+        place = "in host memory" if self.on_host else "on the device"
+        self.notice = (
+            f"{self._subject} are kept {place}; training takes {as_bytes(device.peak)} of {as_bytes(device.capacity)} "
+            f"on {self._device}"
+        )

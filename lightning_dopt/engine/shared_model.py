@@ -1,0 +1,118 @@
+"""The shared model of ``slow_link``, and two ways in which it spares a mean of the replicas in float32.
+
+The shared model consists of the anchors, which all ranks have anyway. It lacks the steps since each fragment's last round. To
+include these, ranks need to send only their distance from it, for which a few bits suffice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from torch import Size, Tensor
+
+from lightning_dopt.comm.world import Comm
+from lightning_dopt.compress import QSGD, ErrorFeedback
+from lightning_dopt.compress.quantize import Blockwise
+from lightning_dopt.engine.channel import Channel
+from lightning_dopt.engine.mean import PART_BYTES
+from lightning_dopt.engine.phased import make_channel
+from lightning_dopt.ladder import FRAGMENTS
+from lightning_dopt.plan import Sync
+from lightning_dopt.slots import Field, Lane
+
+if TYPE_CHECKING:
+    from lightning_dopt.engine.engine import Engine
+
+LABEL = "final mean"
+"""Name of the compressed mean in the ledger."""
+ROUNDS, SECONDS = 3, 10.0
+"""A mean is costly if it takes longer than both so many rounds and so many seconds."""
+SMALL, LARGE = 250_000, 50_000_000
+"""Parameters below which a mean is never costly, and from which on it is costly unless the link has been timed."""
+
+
+def anchors_of(engine: Engine) -> dict[str, Tensor]:
+    """Return the anchors that are up to date, by the name of their parameter. The names are the same on all ranks."""
+    anchors: dict[str, Tensor] = {}
+    for runner in engine.runners:
+        for lane in runner.lanes:
+            if lane.anchor is not None and runner.sync.what.slot == "parameters" and not runner.stale:
+                anchors |= {field.name: field.of(lane.anchor) for field in lane.lane.fields}
+    return anchors
+
+
+def mean_is_costly(engine: Engine, hurried: bool = False) -> bool:
+    """Return whether ``evaluate="auto"`` avoids the mean in float32. All ranks have the same times, and so the same answer.
+
+    Args:
+        engine: The engine.
+        hurried: Whether the process is about to be killed, so that long rounds are no excuse for a long mean.
+    """
+    count = sum(lane.numel for lane in engine.flat.lanes)
+    if count < SMALL or not engine.has_shared_model:
+        return False
+    if (_round_sync(engine).topology.site_size or 1) >= engine.world.size:  # there is one replica
+        return False
+    if engine.fitter is None or not engine.fitter.ladder.recent:
+        return count >= LARGE
+    recent = engine.fitter.ladder.recent
+    seconds = 32 * FRAGMENTS * min(sample.travel for sample in recent)
+    round_seconds = FRAGMENTS * engine.fitter.rung.turn * min(sample.step for sample in recent)
+    return seconds > SECONDS and (hurried or seconds > ROUNDS * round_seconds)
+
+
+def _round_sync(engine: Engine) -> Sync:
+    return next(sync for sync in engine.plan if sync.what.slot == "parameters")
+
+
+class _Int3(QSGD):
+    """Integers from -3 to 3, rounded to nearest. Zero is a level, so masked weights and padding rows stay as they are."""
+
+    stochastic = False
+    variance = Blockwise.variance  # type: ignore[assignment]
+    _steps = Blockwise._steps
+
+    def __init__(self) -> None:
+        super().__init__(levels=3, block=256)
+
+
+def compressed_bytes(count: int) -> int:
+    """Return the bytes of one replica's distance from the shared model."""
+    return _Int3().payload_bytes((count,))
+
+
+class CompressedMean:
+    """Averages replicas by their compressed distances from the shared model. It changes nothing in the engine.
+
+    Args:
+        engine: The engine.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.anchors: Mapping[str, Tensor] = anchors_of(engine)
+        # Error feedback has no later message to mend here, but it lets more than two sites send in two phases.
+        self._sync = Sync(signal="delta", codec=ErrorFeedback(_Int3()), topology=_round_sync(engine).topology)
+
+    def channel(self, message: Tensor) -> Channel:
+        """Return a channel for one message. Like a round, it crosses a slow link once for each site."""
+        lane = Lane(message, [Field(LABEL, 0, Size([len(message)]))])
+        return make_channel(self._sync, lane, self.engine.world, self.engine.plan.seed, LABEL)
+
+    def __call__(self, part: Lane) -> Comm[Tensor]:
+        """Return the mean of a part of a lane."""
+        value = part.live.to(part.message_dtype, copy=True)
+        if any(field.name not in self.anchors for field in part.fields):
+            return (yield from self.engine.mean.mean(value, "consensus"))
+        self._add_anchors(part, value, -1.0)
+        for message in value.split(PART_BYTES // value.itemsize):
+            flight = self.channel(message).launch(message, self.engine.step, 0)
+            message.copy_((yield from flight.finish()))
+        self._add_anchors(part, value, 1.0)
+        return value
+
+    def _add_anchors(self, part: Lane, value: Tensor, sign: float) -> None:
+        for field in part.fields:
+            # Rounded as the weights are, so that a weight that has not moved has no distance.
+            field.of(value).add_(self.anchors[field.name].to(value.device, part.live.dtype), alpha=sign)

@@ -1,0 +1,83 @@
+"""After a signal, ranks find the same step to stop after, without waiting for a round."""
+
+from __future__ import annotations
+
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+
+from lightning_dopt.comm import SyncError, contributors, plain
+
+
+def store_of_run() -> Any:
+    """Return a new, empty part of the default store, which may outlive a run and even its processes. Collective."""
+    prefix = f"dopt/{plain.broadcast(uuid.uuid4().hex, 0)}"
+    return dist.PrefixStore(prefix, contributors.default_store())  # type: ignore[attr-defined, arg-type]
+
+
+class StepAgreement:
+    """Agrees with the other ranks on a step.
+
+    Ranks may be a whole round apart, and a round may take longer than a scheduler waits. So they agree through the store. A thread
+    of each rank offers the first step that this rank can still stop after, also while the rank waits for messages. All train up to
+    the largest offer. No step waits for the link until a rank wants to stop.
+
+    Args:
+        store: Key-value store of all ranks, with keys of this run only.
+        rank: This rank.
+        size: Number of ranks. With several, a thread must call :meth:`poll`.
+        patience: Seconds that a rank waits for the offers of the others.
+        wants_to_stop: Whether this rank asks all to stop.
+    """
+
+    def __init__(self, store: Any, rank: int, size: int, patience: float, wants_to_stop: Callable[[], bool]) -> None:
+        self._store, self._rank, self._size, self._patience = store, rank, size, patience
+        self._wants_to_stop = wants_to_stop
+        self._lock = threading.Lock()
+        self._passed = -1
+        self._offered = False
+        self._agreed: int | None = None
+
+    def poll(self) -> None:
+        """Make this rank's offer once any rank has got the signal."""
+        if not self._offered and (self._wants_to_stop() or self._store.check(["stop"])):
+            self._offer()
+
+    def _offer(self) -> None:
+        with self._lock:
+            if not self._offered:
+                self._offered = True
+                self._store.set(f"stop/{self._rank}", str(self._passed + 1))
+                self._store.set("stop", "")
+
+    def is_due(self, steps: int) -> bool:
+        """Return whether all ranks stop now, after this number of steps. Call it at least once between any two steps.
+
+        Raises:
+            SyncError: a rank makes no offer.
+        """
+        if self._wants_to_stop():
+            self._offer()
+        with self._lock:
+            if not self._offered or steps == self._passed:  # ranks stop in the first call after a step
+                self._passed = steps
+                return False
+        if self._agreed is None:
+            self._agreed = self._largest_offer()
+        self._passed = steps
+        return steps >= self._agreed
+
+    def _largest_offer(self) -> int:
+        keys = [f"stop/{rank}" for rank in range(self._size)]
+        deadline = time.monotonic() + self._patience
+        while not self._store.check(keys):  # a blocking read would keep other threads from the store
+            if time.monotonic() > deadline:
+                raise SyncError(
+                    f"rank {self._rank} stops after SIGTERM, but other ranks do not answer; nothing is saved"
+                )
+            time.sleep(0.05)
+        return max(int(self._store.get(key)) for key in keys)

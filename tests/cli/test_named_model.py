@@ -1,0 +1,52 @@
+"""``dopt simulate`` and ``dopt tune`` for a model that is known by its configuration, and for sites."""
+
+import json
+import re
+
+import pytest
+
+from lightning_dopt.cli.simulate import simulate
+from lightning_dopt.cli.tune import tune
+from lightning_dopt_command import BadInputError
+
+LLAMA_1B = {
+    "model_type": "llama",
+    "hidden_size": 2048,
+    "intermediate_size": 8192,
+    "num_hidden_layers": 16,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "vocab_size": 128256,
+    "tie_word_embeddings": True,
+}
+RUN = "-n 2 --dtype bfloat16 --memory 16G --mbit 100 --step_seconds 0.3 --steps 2000 --validate_every 500"
+
+
+def figure(text, label):
+    return float(re.search(rf"{label} +([\d.]+)", text)[1])
+
+
+@pytest.mark.slow
+def test_a_billion_weights_fit_where_ddp_fits_and_wait_for_under_a_tenth_of_the_run(tmp_path):
+    pytest.importorskip("transformers")
+    words = [*RUN.split(), "--model_name", str(tmp_path)]
+    with pytest.raises(BadInputError, match="no causal language model is there"):
+        simulate(["slow_link", *words])
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA_1B))
+    for text in (simulate(["slow_link", *words]), tune(words)):
+        assert figure(text, "\n  DDP") == 12.36
+        assert figure(text, "with offloading") < 1.1 * 12.36 < 24 < figure(text, "without offloading")
+        assert "it fits with offload='auto'" in text
+        assert figure(text, "share of the run") < 10
+        assert "left out: slow_link" not in text
+    adapters = simulate(["slow_link", *words, "--lora", "8", "--quantize", "4", "--steps", "8"])
+    assert adapters.startswith("5,636,096 parameters")
+    assert 1.1 < figure(adapters, "\n  DDP") < 1.2
+
+
+def test_bytes_inside_a_site_do_not_count():
+    def saving(options):
+        text = simulate(f"slow_link --sync_every 8 --steps 80 --parameters 1M {options}".split())
+        return float(re.search(r"([\d.]+) times fewer bytes", text)[1])
+
+    assert 0.7 < saving("-n 8 --within 4") / saving("-n 2") <= 1

@@ -1,0 +1,119 @@
+"""The engine with large models: memory, weights of 16 bits, and means in parts or in three bits."""
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt import ladder, plans
+from lightning_dopt._utils import memory
+from lightning_dopt.comm import lockstep
+from lightning_dopt.engine import mean, placement, shared_model
+
+BILLION = {str(k): torch.empty(250_000_000, dtype=torch.bfloat16, device="meta") for k in range(4)}
+ONE_BIT = plans.slow_link(8, bits=1)
+
+
+@pytest.fixture
+def machine(monkeypatch, tmp_path):
+    """Sets the gigabytes of the device, the host, and the container."""
+
+    def describe(device, host, container=None):
+        monkeypatch.setattr(placement, "device_memory", lambda _: placement.DeviceMemory(device * 10**9, 12 * 10**9))
+        rows = {"MemTotal": host, "MemAvailable": host, "SwapTotal": 0, "SwapFree": 0}
+        memory._MEMINFO.write_text("".join(f"{name}: {size * 10**9 // 1024} kB\n" for name, size in rows.items()))
+        memory._LIMITS[0].write_text("max\n" if container is None else f"{container * 10**9}\n")
+
+    monkeypatch.delenv("LOCAL_WORLD_SIZE", raising=False)
+    monkeypatch.setattr(memory, "_MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(memory, "_LIMITS", (tmp_path / "memory.max", tmp_path / "absent"))
+    return describe
+
+
+@pytest.mark.parametrize(
+    ("device", "host", "on_host", "pinned"), [(24, 64, True, True), (24, 16, True, False), (80, 64, False, False)]
+)
+def test_state_begins_on_the_host_and_moves_to_a_device_with_room(machine, device, host, on_host, pinned):
+    machine(device, host)
+    place = placement.Placement("auto", plans.slow_link(), BILLION)
+    assert (place.on_host, place.pinned) == (True, False)
+    place.settle()
+    assert (place.on_host, place.pinned) == (on_host, pinned)
+    assert "(12 GB)" in place.notice
+
+
+def test_a_lack_of_memory_is_told_before_the_first_step(machine):
+    machine(16, 512, container=8)
+    with pytest.raises(ValueError, match="needs 14 GB of host memory, and 8 GB are available; train LoRA"):
+        placement.Placement("auto", plans.slow_link(), BILLION)
+    with pytest.warns(UserWarning, match="will not fit .* set offload='auto'"):
+        placement.Placement(False, plans.slow_link(), BILLION)
+    machine(16, 32)
+    with pytest.raises(ValueError, match="44 GB of host memory for 4 ranks"):
+        placement.Placement("auto", plans.slow_link(within=4), BILLION)
+    machine(24, 8)
+    assert "stay on meta, because offloading needs" in placement.Placement("auto", plans.slow_link(), BILLION).notice
+
+
+def simulation(plan, n=2, dtype=torch.float32):
+    """Weights of size 0.02 learn a target that is 0.002 away; the last of each tensor has no gradient."""
+    generator = torch.Generator().manual_seed(0)
+    start = {name: (0.02 * torch.randn(4096, generator=generator)).to(dtype) for name in "ab"}
+    target = {name: x + 0.002 * torch.randn(4096, generator=generator) for name, x in start.items()}
+
+    def backward(rank, weights, step):
+        for name, x in weights.items():
+            x.grad = (x.detach() - target[name] + 0.001 * torch.randn(4096, generator=generator)).to(dtype)
+            x.grad[-1] = 0.0
+
+    run = dopt.Simulation(plan, n, lambda _: start, backward, lambda xs: torch.optim.Adam(xs, 1e-5))
+    return run, lambda: sum(float((run.stacked(name).float().mean(0) - target[name]).square().sum()) for name in "ab")
+
+
+def test_bfloat16_weights_learn_in_one_bit_what_they_learn_under_ddp():
+    def learned(plan):
+        run, loss = simulation(plan, dtype=torch.bfloat16)
+        before = loss()
+        run.run(400).finish()
+        return before - loss(), run.bytes[0]
+
+    ours, sent = learned(plans.slow_link(48, overlap=12, bits=1))
+    assert ours > 0.9 * learned(dopt.Plan([dopt.Sync(what="gradients")]))[0]
+    assert 8 * sent / 8192 / (400 / 48) < 1.1
+
+
+def test_a_run_of_an_earlier_release_keeps_its_signs_and_its_mean():
+    engine = simulation(ONE_BIT, dtype=torch.bfloat16)[0].engines[0]
+    assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.sparse_codec(), True)
+    state = engine.state_dict()
+    del state["began"]
+    for _ in range(2):  # also after this release has saved it again
+        engine = simulation(ONE_BIT, dtype=torch.bfloat16)[0].engines[0]
+        engine.load_state_dict(state)
+        assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.codec_of(1), False)
+        state = engine.state_dict()
+
+
+def test_a_mean_travels_in_parts(monkeypatch):
+    whole, in_parts = (simulation(ONE_BIT)[0].run(3) for _ in range(2))
+    distance = whole.distance()
+    monkeypatch.setattr(mean, "PART_BYTES", 1024)
+    assert in_parts.distance() == distance
+    assert in_parts.worlds[0].ledger.entry("consensus").messages == 8192 * 4 // 1024 + 1
+
+
+@pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 1), (4, 2)])
+def test_the_compressed_mean_is_near_the_exact_one_and_leaves_unmoved_weights(n, within):
+    run, _ = simulation(plans.slow_link(16, within=within), n)
+    lanes = [engine.flat.lanes[0] for engine in run.engines]
+    start = lanes[0].live.clone()
+    run.run(5)
+    exact = torch.stack([lane.live for lane in lanes]).mean(0)
+    first, *others = lockstep(
+        [shared_model.CompressedMean(e)(lane) for e, lane in zip(run.engines, lanes, strict=True)]
+    )
+    assert all(torch.equal(first, other) for other in others)
+    assert (first - exact).norm() < 0.2 * (start - exact).norm()
+    assert first[-1] == start[-1]
+    sites = n // within
+    sent = run.worlds[0].ledger.entry(shared_model.LABEL).bytes
+    assert sent == 2 * (sites - 1) / sites * shared_model.compressed_bytes(4096 // within)

@@ -1,0 +1,182 @@
+"""The defaults of ``slow_link`` for large models: cheap validations and ends, nodes as replicas, and signals in long rounds."""
+
+import logging
+import os
+import signal
+import time
+
+import pytest
+import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch import nn
+
+import lightning_dopt as dopt
+from lightning_dopt import plans
+from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.strategies.base import consensus
+from lightning_dopt.strategies.processes import stop_signal
+from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
+
+pytestmark = pytest.mark.trainer
+SLOW, FAST = dopt.Link(mbit=0.2), dopt.Link(mbit=1000)
+
+
+def large():
+    return nn.Sequential(nn.Linear(4, 256), *(nn.Linear(256, 256) for _ in range(4)), nn.Linear(256, 1))
+
+
+def gentle(parameters):
+    return torch.optim.AdamW(parameters, 1e-4)
+
+
+class Sent(Callback):
+    """The bytes of each validation with its checkpoint, and the last model that was validated."""
+
+    def __init__(self, folder):
+        self.folder, self.bytes = folder, []
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.before, self.own = trainer.strategy.ledger.total, flat(module)
+
+    def on_validation_end(self, trainer, module):
+        trainer.save_checkpoint(self.folder / f"{trainer.global_step}.ckpt")
+        self.bytes.append(trainer.strategy.ledger.total - self.before)
+        self.validated = flat(module)
+
+
+def fit_large(folder, link, path=None):
+    module, sent = Regressor(large, gentle), Sent(folder)
+    strategy = dopt.SlowLinkStrategy(link=link, link_step_seconds=0.2)
+    made = trainer(strategy, max_steps=16, val_check_interval=8, limit_val_batches=1, callbacks=[sent])
+    made.fit(module, regression(256), regression(), ckpt_path=path)
+    made.save_checkpoint(folder / "end.ckpt")
+    return vars(sent) | {"final": flat(module), "total": strategy.ledger.total}
+
+
+def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_path):
+    def job(rank):
+        said = []
+        logger = logging.getLogger("lightning.pytorch.utilities.rank_zero")
+        logger.setLevel(logging.INFO)
+        logger.addFilter(lambda record: said.append(record.getMessage()))
+        consensus.NOTICEABLE = 0.0
+        slow = fit_large(tmp_path, SLOW) | {"said": "\n".join(said)}
+        for name in ("8.ckpt", "end.ckpt"):
+            assert torch.equal(fit_large(tmp_path / "again", SLOW, tmp_path / name)["final"], slow["final"]), name
+        return slow, fit_large(tmp_path / "fast", FAST)
+
+    (slow, fast), (other, _) = on_ranks(job, timeout=240)
+    count = len(slow["final"])
+    assert slow["bytes"][0] < count / 16, "half a round in one bit"
+    assert 3 / 8 < (slow["total"] - slow["before"]) / count < 0.5
+    assert fast["bytes"][0] > 4 * count
+    assert torch.equal(slow["final"], other["final"])
+    assert torch.equal(slow["final"], slow["validated"])
+    exact = (slow["own"] + other["own"]) / 2
+    assert (slow["final"] - exact).norm() < 0.5 * (slow["own"] - exact).norm(), "far nearer than a replica"
+    assert slow["said"].count("validations and checkpoints use the model of the last rounds") == 1
+    assert "averaging the model: 50%" in slow["said"]
+    shapes = {name: p.shape for name, p in large().named_parameters()}
+    told = forecast(plans.slow_link(), 2, shapes, 16, SLOW, 0.2, validate_every=8, evaluate="auto")
+    assert 0 <= slow["total"] - told.total_bytes < 25_000
+
+
+def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
+    monkeypatch.setattr("lightning_dopt.engine.shared_model.LARGE", 0)
+
+    def sent(rank, **options):
+        torch.manual_seed(0)
+        model = large()
+        optimizer = gentle(model.parameters())
+        with dopt.attach(model, optimizer, **options) as run:
+            model(torch.full((1, 4), 1.0 + rank)).sum().backward()
+            optimizer.step()
+            with run.mean_model():
+                shown = run.ledger.total
+        return shown / len(flat(model)), (run.ledger.total - shown) / len(flat(model)), flat(model)
+
+    (auto, exact), (other, _) = on_ranks(lambda rank: (sent(rank), sent(rank, evaluate="consensus")))
+    assert auto[0] < 0.05 < 4 < exact[0]
+    assert 3 / 8 < auto[1] < 0.45
+    assert torch.equal(auto[2], other[2])
+    torch.testing.assert_close(auto[2], exact[2], rtol=0, atol=2e-5)
+
+
+def on_two_nodes(job):
+    def placed(rank):
+        os.environ.update(NODE_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
+        return job(rank)
+
+    return on_ranks(placed, 4, timeout=240)
+
+
+def test_a_node_is_one_replica_unless_the_run_began_otherwise(tmp_path):
+    def fit(strategy, callbacks=(), path=None):
+        module = Regressor()
+        made = trainer(strategy, num_nodes=2, max_steps=3, callbacks=list(callbacks))
+        made.fit(module, regression(64), ckpt_path=path)
+        return flat(module)
+
+    def job(rank):
+        apart = fit(dopt.SlowLinkStrategy(), [ModelCheckpoint(tmp_path, "apart", every_n_train_steps=2)])
+        together = fit(dopt.SlowLinkStrategy(within=2))
+        assert not torch.equal(apart, together)
+        assert torch.equal(fit("slow_link"), together)
+        assert torch.equal(fit("slow_link", path=tmp_path / "apart.ckpt"), apart)
+
+    on_two_nodes(job)
+
+
+def test_attach_makes_a_machine_one_replica_and_a_loop_may_still_clip(tmp_path):
+    def train(rank, plan, path):
+        torch.manual_seed(0)
+        model = nn.Linear(4, 4)
+        optimizer = gentle(model.parameters())
+        with dopt.attach(model, optimizer, plan) as run:
+            for step in range(run.resume(path), 3):
+                optimizer.zero_grad()
+                model(torch.arange(4.0) - rank).square().sum().backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                if step == 1:
+                    run.save(path)
+            return flat(model)
+
+    def job(rank):
+        apart = train(rank, plans.slow_link(), tmp_path / "apart.ckpt")
+        assert torch.equal(train(rank, "slow_link", tmp_path / "apart.ckpt"), apart)
+        return train(rank, "slow_link", tmp_path / "new.ckpt")
+
+    first, second, third, _ = on_two_nodes(job)
+    assert torch.equal(first, second)
+    assert not torch.equal(first, third)
+
+
+def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_path):
+    class Signal(Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step != 22:
+                return
+            torch.distributed.barrier()
+            if trainer.global_rank == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+            while not trainer.strategy._watch.poll_signals.__self__._offered:  # a step that lasts longer than a poll
+                time.sleep(0.01)
+
+    def fit(callbacks=(), path=None):
+        module = Regressor()
+        strategy = dopt.SlowLinkStrategy(20, fragments=1, overlap=19, bits=1)
+        trainer(strategy, max_steps=42, callbacks=list(callbacks)).fit(module, regression(512), ckpt_path=path)
+        return flat(module)
+
+    def job(rank):
+        stop_signal.STOP_EARLY, stop_signal.PATIENCE = 0.0, 60.0
+        with pytest.raises(SIGTERMException):
+            fit([Signal(), ModelCheckpoint(tmp_path, save_last=True)])
+        torch.distributed.barrier()
+        assert torch.equal(fit(path=tmp_path / "last.ckpt"), fit())
+
+    on_ranks(job, timeout=240)
+    assert torch.load(tmp_path / "last.ckpt")["global_step"] == 23
