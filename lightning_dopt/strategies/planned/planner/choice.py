@@ -100,7 +100,7 @@ def choose(
         copy_speed: Bytes that the device copies per second, for the time of encoding; the default is that of a GPU.
         memory: Bytes of memory of a rank's device. Methods that need more are left out. ``None`` means unknown.
         other_memory: Bytes of it that frozen weights and activations take.
-        dtype: Type of the weights, for the memory.
+        dtype: Type of the weights.
         offloads: Whether ``slow_link`` keeps its state on the host if the device has no room for it.
 
     Raises:

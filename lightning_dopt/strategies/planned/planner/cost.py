@@ -256,7 +256,8 @@ def _message(method: str, run: Run) -> ClosedForm:
         seconds = run.link.all_reduce(nbytes, run.n) + run.link.all_reduce(0, run.n)
         return ClosedForm(all_reduce_bytes(nbytes, run.n), seconds)
     link = _shared_link(run) if method == "compressed_ddp" else run.link
-    found = closed_form(in_one_message(plan_of(method, {})), run.n, {"all": (run.count,)}, link)
+    count = math.ceil(run.weight_bytes / 4) if method == "ddp" else run.count  # it sends the type of the weights
+    found = closed_form(in_one_message(plan_of(method, {})), run.n, {"all": (count,)}, link)
     assert found is not None
     return found
 
