@@ -13,7 +13,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
-from lightning_dopt.compress import E3M0, BlockTopK, Compose, ErrorFeedback, Sign
+from lightning_dopt.compress import DRIVE, E3M0, ErrorFeedback, Sign
 
 FRAGMENTS = 4
 TURNS = (2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
@@ -78,12 +78,13 @@ def codec_of(bits: int) -> ErrorFeedback:
     return ErrorFeedback(E3M0()) if bits == 4 else ErrorFeedback(Sign(512), decay=0.5)
 
 
-def sparse_codec() -> ErrorFeedback:
-    """Return the codec that spends one bit per parameter on weights of 16 bits: the largest ninth, with sign and position.
+def rotating_codec() -> ErrorFeedback:
+    """Return the codec of one bit for weights of 16 bits.
 
-    At a fine-tuning rate, most steps of such weights are rounded away. Signs would spread the few that remain over all elements.
+    At a fine-tuning rate, most steps of such weights are rounded away. Signs carry little of so sparse a change, unless it is
+    rotated first.
     """
-    return ErrorFeedback(Compose(BlockTopK(1 / 9, 256), Sign(64)), decay=0.5)
+    return ErrorFeedback(DRIVE(), decay=0.5)
 
 
 class Sample(NamedTuple):

@@ -19,7 +19,7 @@ from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.ladder import codec_of, sparse_codec
+from lightning_dopt.ladder import codec_of, rotating_codec
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.topology import Complete, Sites
@@ -40,7 +40,7 @@ class Builder:
         storage: How the syncs of each slot keep their anchors, outer optimizers and error memories.
         prefix: Put before the labels of the syncs.
         halves: Whether each sync of parameters gets two runners, with half of its tensors each.
-        half_precision: Whether messages suit weights of 16 bits: one bit is spent sparsely, and gradients are summed as they are.
+        half_precision: Whether messages suit weights of 16 bits: signs follow a rotation, and gradients are summed as they are.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -80,9 +80,9 @@ class Builder:
         """Return a sync with the codec that suits the type of the weights."""
         if not (self.half_precision and sync.isotropic and sync.codec == codec_of(1)):
             return sync
-        sparse = copy.copy(sync)
-        sparse.codec = sparse_codec()
-        return sparse
+        rotating = copy.copy(sync)
+        rotating.codec = rotating_codec()
+        return rotating
 
     def _add(self, index: int, sync: Sync, label: str) -> None:
         """Make the runner of a sync, and put it where it belongs in a step."""

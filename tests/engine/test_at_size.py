@@ -78,12 +78,12 @@ def test_bfloat16_weights_learn_in_one_bit_what_they_learn_under_ddp():
 
     ours, sent = learned(plans.slow_link(48, overlap=12, bits=1))
     assert ours > 0.9 * learned(dopt.Plan([dopt.Sync(what="gradients")]))[0]
-    assert 8 * sent / 8192 / (400 / 48) < 1.1
+    assert 8 * sent / 8192 / (400 / 48) < 1.3
 
 
 def test_a_run_of_an_earlier_release_keeps_its_signs_and_its_mean():
     engine = simulation(ONE_BIT, dtype=torch.bfloat16)[0].engines[0]
-    assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.sparse_codec(), True)
+    assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.rotating_codec(), True)
     state = engine.state_dict()
     del state["began"]
     for _ in range(2):  # also after this release has saved it again

@@ -17,7 +17,11 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.shared_model import CompressedMean, anchors_of
 
 PRETRAINING, STEPS = 200, 400
-CASES = {"float32": (torch.float32, 3e-4), "bfloat16": (torch.bfloat16, 3e-4), "bfloat16_low": (torch.bfloat16, 3e-5)}
+CASES = {
+    "bfloat16_3e-4": (torch.bfloat16, 3e-4),
+    "bfloat16_3e-3": (torch.bfloat16, 3e-3),
+    "float32_3e-4": (torch.float32, 3e-4),
+}
 DDP = Plan([Sync(what="gradients")])
 ONE_BIT = plans.slow_link(48, fragments=4, overlap=12, bits=1)
 SIGNS = plans.slow_link(48, fragments=4, overlap=12, codec=ErrorFeedback(Sign(511), decay=0.5))
