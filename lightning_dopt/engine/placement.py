@@ -14,10 +14,10 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_dopt._utils import memory
 from lightning_dopt._utils.units import as_bytes
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.host_memory import lack_on_host
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.plan import Plan
 
@@ -123,9 +123,9 @@ class Placement:
         sites = [sync.topology.site_size or 1 for sync in plan]
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE", max(sites, default=1)))
         needed = self._state + weights  # the replica's weights wait there during a validation
-        lack = memory.lack_on_host(needed, ranks)
+        lack = lack_on_host(needed, ranks)
         # Torch rounds each pinned block up to a power of two.
-        self._may_pin = not memory.lack_on_host(2 * needed, ranks)
+        self._may_pin = not lack_on_host(2 * needed, ranks)
         self.pinned = self.pinned and self._may_pin
         if not lack:
             self.is_open = not self.on_host

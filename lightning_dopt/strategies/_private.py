@@ -19,6 +19,11 @@ from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt.lightning import CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus
 
 
+def set_backend(strategy: Any, backend: str) -> None:
+    """Set ``process_group_backend`` of a ``DDPStrategy`` of Lightning or Fabric, before it connects the ranks."""
+    strategy._process_group_backend = backend
+
+
 def replace_sigterm(
     trainer: Any, on_signal: Callable[[int, object], None], before_batch: Callable[[], None]
 ) -> Callable[[], None]:

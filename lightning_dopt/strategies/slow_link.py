@@ -12,6 +12,7 @@ from lightning_dopt.lightning import TrainerFn, rank_zero_info
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans.slow_link import Rounds
+from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites import SiteStrategy, hosted
@@ -118,9 +119,10 @@ class SlowLinkStrategy(ReplicaStrategy):
         """With several nodes, make each a replica, and connect them by gloo."""
         if self._follows_nodes and self.engine is None:  # after a fit, later checkpoints still name its plan
             self._set_within(self._devices_of_replica)
-        is_open = self._process_group_backend is None and self.num_nodes > 1
+        is_open = self.process_group_backend is None and self.num_nodes > 1
         if is_open and machines.crosses_by_gloo(self.plan, self.num_nodes * self.num_processes):
-            self._process_group_backend, self._has_chosen_gloo = "gloo", True
+            _private.set_backend(self, "gloo")
+            self._has_chosen_gloo = True
         super().set_world_ranks()
 
     def _make_world(self) -> ProcessGroupWorld:

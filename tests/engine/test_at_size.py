@@ -5,8 +5,8 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import ladder, plans
-from lightning_dopt._utils import memory
 from lightning_dopt.comm import lockstep
+from lightning_dopt.engine import host_memory as memory
 from lightning_dopt.engine import mean, placement, shared_model
 
 BILLION = {str(k): torch.empty(250_000_000, dtype=torch.bfloat16, device="meta") for k in range(4)}
@@ -91,6 +91,19 @@ def test_a_run_of_an_earlier_release_keeps_its_signs_and_its_mean():
         engine.load_state_dict(state)
         assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.codec_of(1), False)
         state = engine.state_dict()
+
+
+def test_anchors_that_drift_apart_are_united_a_round_later():
+    run, _ = simulation(plans.slow_link(4, fragments=1))
+    one, other = (engine.runners[0].lanes[0].anchor for engine in run.engines)
+    for engine in run.engines:
+        engine._rounds.drift._active = True  # as on a GPU
+    other.mul_(1.001)
+    run.run(7)
+    assert not torch.equal(one, other)
+    with pytest.warns(UserWarning, match="step 8, .* drifted apart"):
+        run.run(1)
+    assert torch.equal(one, other)
 
 
 def test_a_mean_travels_in_parts(monkeypatch):

@@ -15,8 +15,8 @@ from benchmarks.gpu.ranks import Place
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.engine import placement
 
-STEPS = 11
-"""Each of the four fragments is sent and applied once; then there are a validation, a checkpoint and one more step."""
+STEPS = 9
+"""Each of the four fragments is sent once; then there are a validation, a checkpoint and one more step."""
 DDP_COPIES = 5
 
 

@@ -19,7 +19,7 @@ from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import fabric
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import NAMES
+from lightning_dopt.strategies import NAMES, _private
 from lightning_dopt.strategies.base import checks, machines, start
 from lightning_dopt.strategies.loops import calls
 from lightning_dopt.strategies.loops.run import Run, is_site
@@ -65,9 +65,9 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         """Connect the ranks, and say meanwhile for whom this one waits."""
         self._set_world_ranks()
         timeout = self._timeout or timedelta(minutes=30)
-        if self._process_group_backend is None and self._crosses_by_gloo():
-            self._process_group_backend = "gloo"
-        needs_gloo = self.root_device.type == "cpu" or self._process_group_backend == "gloo"
+        if self.process_group_backend is None and self._crosses_by_gloo():
+            _private.set_backend(self, "gloo")
+        needs_gloo = self.root_device.type == "cpu" or self.process_group_backend == "gloo"
         with rendezvous.connecting(rendezvous.Place.of_strategy(self), timeout, needs_gloo):
             super().setup_environment()
 

@@ -272,6 +272,8 @@ class AttachedTrainer:
         if self.run is not None and ("loss" in logs or "train_loss" in logs):
             logs.update({"comm/total_bytes": self.run.ledger.total, "comm/stall_s": self.run.ledger.stall_s})
             logs.update(self.run.rounds.numbers if self.run.at_site else {})
+        if self._training and self.run.at_site:
+            self.run.rounds.add_validation(logs.get("eval_loss"))
         log(logs, *args, **options)
 
     def _flos(self, _: Any) -> None:

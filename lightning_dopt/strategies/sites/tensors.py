@@ -11,10 +11,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_dopt._utils.memory import lack_on_host
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests, same_but_for_rounding
+from lightning_dopt.engine.host_memory import lack_on_host
 from lightning_dopt.slots import distinct, has_mean, real
 from lightning_dopt.strategies.sites.runtime.options import OWNER
 
