@@ -204,6 +204,8 @@ class Progress(ProgressBar):
         busy = [f"{doing} for {as_clock(seconds)}"] if seconds >= patience and not ends else []
         if not self.is_enabled or (shown is None and not busy):
             return
+        if self._line is None and shown is self._printed and not busy:  # it would repeat the last line
+            return
         self._printed = shown
         with contextlib.suppress(OSError, ValueError):  # a closed terminal must not end the run
             if self._line is not None:
@@ -231,8 +233,7 @@ class Progress(ProgressBar):
             return
         self._ended.set()
         ticker.join()
-        if self._line is not None or self._printed is not self._shown:
-            self._show(ends=True)
+        self._show(ends=True)
         if self._line is not None:
             with contextlib.suppress(OSError, ValueError):
                 self._line.close()

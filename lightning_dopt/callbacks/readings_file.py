@@ -35,7 +35,8 @@ class Courier:
         self._store, self._node, self._nodes, self._file = store, node, nodes, file
         self._kept: dict[int, dict[int, readings.Reading]] = {}
         self._numbers = count()
-        self._fetched: dict[int, bytes] = {}
+        self._fetched: dict[str, bytes] = {}
+        self._began = time.time()
         self._round_trips: deque[float] = deque(maxlen=12)
         self._has_warned = False
         self._ended = threading.Event()
@@ -61,8 +62,8 @@ class Courier:
         self._pass_on(self.reading)
         if self._store is not None:
             with contextlib.suppress(RuntimeError):
-                for node in self._fetched:  # a further fit of these processes would take them for its own
-                    self._store.delete_key(_key(node))
+                for key in self._fetched:  # a further fit of these processes would take them for its own
+                    self._store.delete_key(key)
 
     def _pass_on(self, reading: readings.Reading) -> None:
         if self._node:
@@ -78,11 +79,13 @@ class Courier:
             return
         # With its own time, a reading is new also while a step hangs.
         reading = replace(reading, time=time.time(), round_trip=min(self._round_trips, default=None))
+        first, newest = _keys(self._node)
+        key = newest if self._round_trips else first
         try:
             began = time.monotonic()
-            store.set(_key(self._node), reading.encoded)
-            if not self._ended.is_set():  # after the last one, rank 0 may end at once
-                store.check([_key(self._node)])
+            store.set(key, reading.encoded)
+            if reading.state == readings.TRAINING:  # after the last one, rank 0 may end at once
+                store.check([key])
                 self._round_trips.append(time.monotonic() - began)
         except RuntimeError:  # the strategy reports a lost machine
             self._store = None
@@ -92,15 +95,19 @@ class Courier:
         if store is None:
             return
         try:
-            found = {node: store.get(_key(node)) for node in range(1, self._nodes) if store.check([_key(node)])}
+            for node in range(1, self._nodes):
+                for key in _keys(node):
+                    if not store.check([key]):
+                        break
+                    self._receive(node, key, store.get(key))
         except RuntimeError:
             self._store = None
-            return
-        for node, content in found.items():
-            if content != self._fetched.get(node):
-                self._fetched[node] = content
-                with contextlib.suppress(ValueError):
-                    self._keep(node, readings.Reading.parse(content))
+
+    def _receive(self, node: int, key: str, content: bytes) -> None:
+        if content != self._fetched.get(key):
+            self._fetched[key] = content
+            with contextlib.suppress(ValueError):
+                self._keep(node, readings.Reading.parse(content))
 
     def _expects_more(self) -> bool:
         if self._node or self._store is None:
@@ -109,7 +116,8 @@ class Courier:
         return len(lasts) < self._nodes - 1 or any(last.state == readings.TRAINING for last in lasts)
 
     def _keep(self, node: int, reading: readings.Reading) -> None:
-        now, kept = time.time(), self._kept.setdefault(node, {})
+        kept = self._kept.setdefault(node, {})
+        now = time.time() if kept else self._began  # all machines begin together
         if node and kept and kept[max(kept)].is_overdue(now):
             kept[max(kept)] = replace(kept[max(kept)], state=readings.ALONE)
         kept[next(self._numbers)] = replace(reading, time=now, run=self.reading.run)
@@ -130,5 +138,6 @@ class Courier:
                 warnings.warn(f"{self._file}: {error.strerror}, so `dopt status` is out of date", stacklevel=1)
 
 
-def _key(node: int) -> str:
-    return f"dopt/reading/{node}"
+def _keys(node: int) -> tuple[str, str]:
+    """Return the keys of a machine's first reading, which no other may replace before it is fetched, and of its newest."""
+    return f"dopt/reading/{node}/first", f"dopt/reading/{node}/newest"

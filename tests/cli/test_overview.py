@@ -156,6 +156,7 @@ def test_the_bytes_of_both_machines_are_those_on_the_link(tmp_path, monkeypatch)
     monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
     job = "--model.width 512 --model.machines 2 --trainer.max_steps 32 --trainer.strategy sites"
     job += " --trainer.strategy.min_sites 2 --trainer.strategy.pace false"
+    job += " --trainer.strategy.plan slow_link --trainer.strategy.plan.sync_every 8"
 
     async def train():
         async with Relay(programs.port) as relay:

@@ -86,11 +86,15 @@ class Overview:
 
 
 def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep: bool = False) -> Overview:
-    """Describe a run at the time ``now``. Speeds are the present ones while it trains, and else those of the whole run."""
+    """Describe a run at the time ``now``. Speeds are the present ones while it trains, and else those of the whole run.
+
+    The readings of each process must be in the order in which it has taken them, since a clock may be corrected.
+    """
+    readings = list(readings)
     ordered = sorted(readings, key=lambda reading: reading.time)
     if not ordered:
         return Overview(name, notes=["No machine has reported yet. Those of earlier releases never do."])
-    starts = _by_machine(ordered)
+    starts = _by_machine(readings)
     began = ordered[0].time
     states = {machine: _state(each[-1][-1], now) for machine, each in starts.items()}
     training = [starts[machine][-1] for machine, state in states.items() if state == TRAINING]
@@ -104,6 +108,8 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         work = whole
         seconds = _training_seconds(start[-1] for each in starts.values() for start in each)
         presence = {machine: min(1.0, each.seconds / (seconds or 1.0)) for machine, each in whole.items()}
+        if in_lockstep:
+            presence = dict.fromkeys(whole, 1.0)
     speedup, held_back_by = compare(work, presence, in_lockstep)
 
     counted = {machine: each.samples - each.dropped for machine, each in whole.items()}
@@ -132,11 +138,14 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
     )
 
 
-def _by_machine(ordered: Sequence[Reading]) -> dict[str, Starts]:
-    found: dict[str, dict[str, list[Reading]]] = {}
-    for reading in ordered:
-        found.setdefault(reading.machine, {}).setdefault(reading.start, []).append(reading)
-    return {machine: list(starts.values()) for machine, starts in found.items()}
+def _by_machine(readings: Iterable[Reading]) -> dict[str, list[list[Reading]]]:
+    starts: dict[tuple[str, str], list[Reading]] = {}
+    for reading in readings:
+        starts.setdefault((reading.machine, reading.start), []).append(reading)
+    found: dict[str, list[list[Reading]]] = {}
+    for start in sorted(starts.values(), key=lambda start: start[0].time):
+        found.setdefault(start[0].machine, []).append(start)
+    return found
 
 
 def _state(last: Reading, now: float) -> str:

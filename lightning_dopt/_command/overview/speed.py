@@ -86,9 +86,8 @@ def compare(work: Mapping[str, Work], presence: Mapping[str, float], in_lockstep
     for name, rate in rates.items():
         dropped = work[name].dropped / work[name].samples
         counted += presence[name] * rate * (1 - dropped)
-        costs[f"{name} computes {best / alone[name]:.1f} times slower than {fastest}"] = presence[name] * (
-            best - alone[name]
-        )
+        slower = f"{name} computes {best / alone[name]:.1f} times slower than {fastest}"
+        costs[slower] = presence[name] * (best - alone[name])
         costs[f"{dropped:.0%} of the samples of {name} were not counted"] = presence[name] * rate * dropped
         if presence[name]:
             costs[f"{name} was away for {1 - presence[name]:.0%} of the time"] = (1 - presence[name]) * best

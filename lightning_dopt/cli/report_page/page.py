@@ -58,7 +58,7 @@ def page(
     data = json.dumps(items).replace("</", "<\\/")
     return f"""<!doctype html>
 <html lang=en><head><meta charset=utf-8><meta name=viewport content="width=device-width, initial-scale=1">
-<title>{escape(name)}</title><link rel=icon href="data:,"><style>{STYLE}</style></head><body>
+<title>{escape(name)}</title><style>{STYLE}</style></head><body>
 {top}
 {"".join(report)}
 <script type="application/json" id=figures>{data}</script>
