@@ -12,6 +12,7 @@ import pytest
 import torch
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 
+from lightning_dopt import SiteStrategy
 from lightning_dopt.cli.chat import chat
 from lightning_dopt.cli.export import export
 from lightning_dopt.files.terminal import printable
@@ -121,6 +122,22 @@ def test_the_card_has_the_first_and_the_final_loss_and_measuring_changes_no_weig
     assert f"| 0 | `val/loss` | {before:.4g} |" in card
     assert f"| 6 | `val/loss` | {after:.4g} |" in card
     assert "`chats.jsonl`" in card
+
+
+@pytest.mark.trainer
+def test_a_run_of_sites_is_merged_and_has_its_losses_in_the_card() -> None:
+    def job(rank):
+        strategy = SiteStrategy(str(Path("run").absolute()), name="home")
+        module = finetune("base", "chats.jsonl", strategy, model={"lora": 2}, num_sanity_val_steps=-1)
+        final = float(module.trainer.callback_metrics["val/loss"])
+        return logits(module.model), module.initial_metrics["val/loss"], final
+
+    trained, before, after = on_ranks(job, 1)[0]
+    export(["run", "out", "--merge"])
+    torch.testing.assert_close(logits(load("out")), trained, atol=1e-5, rtol=0)
+    card = Path("out/README.md").read_text()
+    assert f"| 0 | `val/loss` | {before:.4g} |" in card
+    assert f"| 5 | `val/loss on home` | {after:.4g} |" in card
 
 
 def test_the_code_of_the_card_runs_and_a_readme_of_the_user_stays() -> None:

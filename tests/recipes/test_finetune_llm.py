@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import json
 import os
 import re
 import signal
@@ -265,7 +266,9 @@ def test_the_command_trains_a_pretrained_model_that_peft_loads(tmp_path: Path) -
     options = f"--model.name {name} --model.lora 8 --data.path chats.jsonl --data.batch_size 1 --trainer.devices 2"
     short = "--trainer.max_epochs 1 --trainer.num_sanity_val_steps 0 --model.samples 1 --model.sample_tokens 4"
     said = forked.run([*command, "fit", "-c", "llm/finetune", *options.split(), *short.split()], tmp_path, timeout=500)
-    assert re.search(r"prompt: +Say \d+\.\n +generated: (?s:.*)\n +reference: \d+", said)
+    sample = re.search(r"prompt: +(.+)\n +generated: (?s:.*)\n +reference: (.+) \.\.\.", said)
+    chats = [json.loads(line)["messages"] for line in lines]
+    assert {chat[0]["content"]: chat[1]["content"] for chat in chats}[sample[1]].startswith(sample[2])
     forked.run([*command, "export", "runs/llm_finetune/checkpoints/last.ckpt", "adapter"], tmp_path)
 
     model = transformers.AutoModelForCausalLM.from_pretrained(name)

@@ -16,8 +16,8 @@ import lightning_dopt as dopt
 from lightning_dopt.cli import main
 from lightning_dopt.strategies.export import export_checkpoint
 from tests.support.tiny_lm import CHATML, CausalLM, TextData, finetune, logits, save_chats, save_model, transformers
-from tests.support.trainer_tools import trainer
-from tests.support.versions import needs
+from tests.support.trainer_tools import on_ranks, trainer
+from tests.support.versions import SHARDS, needs
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -219,3 +219,15 @@ def test_dopt_data_shows_the_examples_without_the_weights(capsys: pytest.Capture
     with pytest.raises(SystemExit, match="2"):
         main(["data", "-c", "llm/ddp"])
     assert "take -c llm/finetune or vision/finetune" in capsys.readouterr().err
+
+
+@pytest.mark.trainer
+@pytest.mark.parametrize("strategy", [pytest.param("sharded", marks=SHARDS), "pipeline", "zeroth_order"])
+def test_the_validation_before_training_is_that_of_the_pretrained_model(strategy: str) -> None:
+    def job(rank):
+        module = finetune("base", "chats.jsonl", strategy, 2, max_steps=1, num_sanity_val_steps=-1)
+        return module.initial_metrics["val/loss"]
+
+    found = on_ranks(job)
+    (expected,) = trainer("auto", 1).validate(CausalLM("base"), TextData("chats.jsonl"), verbose=False)
+    assert found == pytest.approx([expected["val/loss"]] * 2, rel=1e-5)

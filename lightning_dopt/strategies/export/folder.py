@@ -13,6 +13,7 @@ from torch import nn
 
 from lightning_dopt.strategies.export import adapters, card, causal_lm, formats
 from lightning_dopt.strategies.export.mean_model import mean_checkpoint
+from lightning_dopt.strategies.export.run_losses import last_losses
 from lightning_dopt.strategies.resume import addresses, shard_folders
 from lightning_dopt.strategies.resume.rank_files import UNFINISHED
 from lightning_dopt.strategies.sites.runtime.model import may_be_run, read_model
@@ -134,6 +135,9 @@ def _read(
         except (ImportError, OSError):
             raise error from None
     about = {} if model["about"] is None else {formats.KEY: model["about"]}
+    facts = (model["about"] or {}).get("card", {})
+    if "data" in facts and not model["away"]:  # the card of a private run has no data, and gets no losses
+        facts["metrics"] = facts.get("metrics", {}) | last_losses(path, options)
     if model["end"] is not None and model["run_step"] < model["end"]:
         about[UNFINISHED] = f"step {model['step']} of {model['end']}"
     if model["run_step"] > model["step"]:
