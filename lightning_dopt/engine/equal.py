@@ -84,6 +84,7 @@ class KnownMeans:
         for name, (high, low, changed) in zip(own, largest.tolist(), strict=True):
             self._unknown.pop(name, None)
             if high == ~low:
+                self.kept.pop(name, None)
                 known[name] = tensors[name]
             elif not changed:
                 known[name] = self.kept[name][1]

@@ -25,7 +25,7 @@ def gradients(codec):
 
 PLANS = {
     "diloco": (plans.diloco(2, codec=dopt.Int8()), 3),
-    "slow_link": (plans.slow_link(4), 3.5),  # with the weights that the fragment in flight was sent from
+    "slow_link": (plans.slow_link(4), 4),  # with the copy of the weights at the time of sending
     "powersgd": (gradients(dopt.ErrorFeedback(dopt.LowRank(2))), 1),
     "ef21": (gradients(dopt.EF21(dopt.Int8())), 2),
 }

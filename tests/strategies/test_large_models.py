@@ -5,6 +5,7 @@ import os
 import signal
 import time
 
+import jsonargparse
 import pytest
 import torch
 from lightning.pytorch import Callback
@@ -69,8 +70,8 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
 
     (slow, fast), (other, _) = on_ranks(job, timeout=240)
     count = len(slow["final"])
-    assert slow["bytes"][0] < count / 16, "half a round in one bit"
-    assert 3 / 8 < (slow["total"] - slow["before"]) / count < 0.5
+    assert slow["bytes"][0] < count / 8, "a round in one bit"
+    assert 3 / 8 < (slow["total"] - slow["before"]) / count < 0.55
     assert fast["bytes"][0] > 4 * count
     assert torch.equal(slow["final"], other["final"])
     assert torch.equal(slow["final"], slow["validated"])
@@ -80,7 +81,7 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
     assert "averaging the model: 50%" in slow["said"]
     shapes = {name: p.shape for name, p in large().named_parameters()}
     told = forecast(plans.slow_link(), 2, shapes, 16, SLOW, 0.2, validate_every=8, evaluate="auto")
-    assert 0 <= slow["total"] - told.total_bytes < 25_000
+    assert 0 <= slow["total"] - told.total_bytes < 4 * slow["bytes"][0], "only the hashes of three saves are left out"
 
 
 def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
@@ -102,6 +103,24 @@ def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch)
     assert 3 / 8 < auto[1] < 0.45
     assert torch.equal(auto[2], other[2])
     torch.testing.assert_close(auto[2], exact[2], rtol=0, atol=2e-5)
+
+
+def test_anchors_that_differ_between_ranks_are_averaged_for_a_validation(tmp_path):
+    def job(rank):
+        eager = dopt.Sync(when=dopt.Every(2), signal="delta", apply=dopt.OneRound("own_share"))
+        strategy, sent = dopt.ReplicaStrategy(eager, evaluate="anchor"), Sent(tmp_path)
+        made = trainer(strategy, max_steps=3, val_check_interval=3, callbacks=[sent])
+        made.fit(Regressor(), regression(), regression())
+        return sent.validated
+
+    assert torch.equal(*on_ranks(job))
+
+
+def test_the_command_line_fills_in_the_defaults_of_the_class():
+    parser = jsonargparse.ArgumentParser()
+    parser.add_argument("--strategy", type=dopt.ReplicaStrategy)
+    options = parser.parse_args(["--strategy=lightning_dopt.SlowLinkStrategy"]).strategy.init_args
+    assert (options.get("evaluate", "auto"), options.get("offload", "auto")) == ("auto", "auto")
 
 
 def on_two_nodes(job):

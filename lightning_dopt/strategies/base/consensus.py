@@ -116,6 +116,9 @@ class ConsensusModel:
 
         def collect(name: str, value: Tensor) -> None:
             k, field = places[name]
+            if k in self.known.kept and not anchored:  # an earlier validation or checkpoint of this step has left it
+                means[k] = self.known.kept[k][1]
+                return
             if means[k] is lanes[k].live:
                 means[k] = torch.empty_like(means[k], device="cpu" if engine.placement.on_host else None)
             field.of(means[k]).copy_(value)
@@ -130,6 +133,8 @@ class ConsensusModel:
         for k in shared:
             for field in lanes[k].fields:
                 collect(field.name, anchors[field.name])
+        if shared and not engine.has_shared_model:
+            engine.run(self._equalize({k: means[k] for k in shared}))
         distance, buffers = self._average(take, lend=read_only, without=shared)
         means += buffers
         if not anchored:
@@ -141,6 +146,15 @@ class ConsensusModel:
         self.known.keep(kept | {"buffers": means[-1]})
         self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
         return swap
+
+    def _equalize(self, anchors: dict[Hashable, Tensor]) -> Comm[None]:
+        """Average copies of anchors if they differ between ranks, as they do after eager updates."""
+        engine, device = self.engine, self.engine.flat.lanes[0].live.device
+        equal = yield from KnownMeans(engine.world).find(anchors, device)
+        for name, values in anchors.items():
+            if name not in equal:
+                wide = values.to(device, torch.promote_types(values.dtype, torch.float32), copy=True)
+                values.copy_((yield from engine.mean.mean(wide, "consensus")))
 
     def _any_rank_holds(self) -> Comm[bool]:
         """Whether a rank has written weights that the others do not know of yet, so that the anchors are out of date."""
