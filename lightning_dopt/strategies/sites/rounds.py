@@ -22,6 +22,7 @@ from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
+from lightning_dopt.slots import mostly_16_bits
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
@@ -160,6 +161,7 @@ class SiteRounds:
         self.writes = Writes(present[name] for name in tensors.parameters)
         if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
             self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
+        layout.half_precision = mostly_16_bits([present[name] for name in tensors.parameters])
         sender = Sender.of({name: present[name] for name in tensors.parameters}, loop.optimizers, roles_of(loop.module))
         if self.masks is not None:
             sender = sender._replace(masked=self.masks.names)

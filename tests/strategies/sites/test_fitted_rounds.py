@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from lightning_dopt import plans
-from lightning_dopt.ladder import RUNGS, Ladder, Rung
+from lightning_dopt.ladder import RUNGS, Ladder, Rung, Sample
 from lightning_dopt.strategies.sites.runtime.client import now
 from lightning_dopt.strategies.sites.runtime.layout import check_plan
 from tests.strategies.sites.test_rounds import anchors_at, simulated
@@ -110,3 +110,14 @@ def test_a_run_of_format_1_gets_nothing_that_its_release_cannot_read():
     last = json.loads(content(run.bucket.objects, "rounds/0000000016"))
     assert not last.keys() & {"setting", "samples", "replicas", "returned"}
     assert not last["offers"][0].keys() & {"latency", "transfer", "encoding", "signs", "returns", "share"}
+
+
+def test_weights_of_16_bits_get_longer_rounds_instead_of_signs(monkeypatch):
+    monkeypatch.setattr("lightning_dopt.strategies.sites.runtime.fitting.Sample", lambda *_: Sample(1.0, 1.0, 0.0))
+    last = {}
+    for half_precision in (False, True):
+        run = Run(plans.slow_link(), 60)
+        run.layout.half_precision = half_precision
+        run_virtually(run.together(2, store=[VirtualStore(run.bucket, latency=0.001) for _ in range(2)]))
+        last[half_precision] = rungs_of(run)[-1]
+    assert last == {False: (2, 1), True: (5, 4)}
