@@ -5,7 +5,7 @@ background  how long training waits for a save with AsyncCheckpointIO
 device      counted bytes on an accelerator, with and without offload
 forecasts   the memory that `dopt describe` forecasts for each named method, and the counted peak
 loss        the loss of a small GPT with state in bfloat16 or divided inside sites
-default     device memory and bytes of slow_link without options when memory is short; --size 100 takes 8 GB
+default     device memory and bytes of slow_link without options when memory is short
 precision   the loss of a fine-tune with weights in bfloat16, and with the compressed final mean
 frontier    whole runs of four ranks behind 1 Mbit/s, from the start to the exported model
 trained     the same from weights that DDP has trained before

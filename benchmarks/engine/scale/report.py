@@ -111,6 +111,51 @@ def device() -> Table:
     return Table(columns, rows, command, "the tests' pretended GPU", "none, the bytes are counted")
 
 
+def default() -> Table:
+    """The default on a device that DDP would just fill."""
+    results = _part("default")
+    rows = [
+        [
+            dtype,
+            _cell(found["ddp_device"]),
+            _cell(found["slow_link_device"]),
+            _cell(found["slow_link_device"] / found["ddp_device"], 2),
+            _cell(found["slow_link_round"], 2),
+            _cell(found["slow_link_end"], 2),
+            f"{found['slow_link_checkpoint_bytes'] / 1e3:.0f} kB in all",
+        ]
+        for dtype, found in results.items()
+    ]
+    columns = [
+        "bytes per weight",
+        "peak of DDP",
+        "peak of `slow_link`",
+        "ratio",
+        "a round sends",
+        "the end sends",
+        "a checkpoint sends",
+    ]
+    command = f"{COMMAND} default --size {results['bfloat16']['size']}"
+    return Table(columns, rows, command, "the tests' mock GPU", "none, the bytes are counted")
+
+
+def precision() -> Table:
+    """Losses with weights in bfloat16, and with the compressed final mean."""
+    columns = {
+        "start": "before",
+        "ddp": "DDP",
+        "signs": "signs",
+        "exact": "`slow_link`",
+        "compressed": "its mean in 3 bits",
+        "shared": "its shared model",
+    }
+    rows = [
+        [case.replace("_", ", "), *(_cell(found.get(name), 4) for name in columns)]
+        for case, found in _part("precision").items()
+    ]
+    return Table(["weights, learning rate", *columns.values()], rows, f"{COMMAND} precision", "CPU", "one seed")
+
+
 def forecasts() -> Table:
     """The methods with the least exact forecasts of memory."""
     results = _part("forecasts")
