@@ -42,6 +42,8 @@ class RunStatus(Callback):
 
     _last: readings.Reading | None = None
 
+    _loss: Tensor | float
+
     def __init__(self) -> None:
         self.run = secrets.token_hex(4)
         """A random word for the run, which it keeps when it is resumed."""
@@ -102,7 +104,7 @@ class RunStatus(Callback):
     def _start(self, trainer: Any) -> None:
         self._began = self._updated = time.monotonic()
         self._samples = self._batches = 0
-        self._loss: Tensor | float = 0.0
+        self._loss = 0.0
         self._losses = readings.LossSum()
         self._traffic = Traffic(trainer)
         self._link_mark = 0, 0, 0

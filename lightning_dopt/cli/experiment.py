@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from jsonargparse import Namespace  # type: ignore[attr-defined]
+from jsonargparse import Namespace
 
 from lightning_dopt_command import BadInputError
 

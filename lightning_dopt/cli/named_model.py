@@ -54,7 +54,8 @@ def named_model(model: Model, given: Any) -> Model:
 
 def _adapters(whole: Model, embeddings: list[str], given: Any) -> Model:
     """Return LoRA's matrices for all linear layers, and add the frozen weights to ``--other_memory``."""
-    shapes, frozen = {}, 0.0
+    shapes: dict[str, tuple[int, ...]] = {}
+    frozen = 0.0
     for name, shape in whole.shapes.items():
         each = getattr(torch, given.dtype).itemsize
         if len(shape) == 2 and name not in embeddings:

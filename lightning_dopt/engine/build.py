@@ -41,6 +41,7 @@ class Builder:
         prefix: Put before the labels of the syncs.
         halves: Whether each sync of parameters gets two runners, with half of its tensors each.
         half_precision: Whether messages suit weights of 16 bits: signs follow a rotation, and gradients are summed as they are.
+        mostly_tables: Whether signs follow a rotation because most weights are in embedding tables.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -64,11 +65,13 @@ class Builder:
         prefix: str,
         halves: bool = False,
         half_precision: bool = False,
+        mostly_tables: bool = False,
     ) -> None:
         self.plan, self.world, self.flat, self.context = plan, world, flat, context
         self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
         self.prefix, self.halves = prefix, halves
         self.storage, self.half_precision = storage, half_precision
+        self.sparse_changes = half_precision or mostly_tables
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
         self.runners: list[SyncRunner] = []
@@ -77,8 +80,8 @@ class Builder:
             self._add(index, self._suited(sync), prefix + label)
 
     def _suited(self, sync: Sync) -> Sync:
-        """Return a sync with the codec that suits the type of the weights."""
-        if not (self.half_precision and sync.isotropic and sync.codec == codec_of(1)):
+        """Return a sync with the codec that suits the changes of the weights."""
+        if not (self.sparse_changes and sync.isotropic and sync.codec == codec_of(1)):
             return sync
         rotating = copy.copy(sync)
         rotating.codec = rotating_codec()

@@ -40,6 +40,7 @@ from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
@@ -177,6 +178,7 @@ class Engine(EngineState):
             prefix,
             fits,
             half_precision=self._half_precision,
+            mostly_tables=self._mostly_tables,
         )
         self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
         self.positions = build.positions
@@ -217,6 +219,12 @@ class Engine(EngineState):
             self.placement.settle()
             for lane in lanes:
                 lane.move(self._storage("parameters"))
+
+    @property
+    def _mostly_tables(self) -> bool:
+        # Only the rule of slow_link knows tables. Runs that began under its earlier rule keep their signs.
+        knowing = [sync for sync in self.plan if isinstance(sync.outer, BoundedNesterov)]
+        return any(sync.sender(self._sender).mostly_tables for sync in knowing)
 
     @property
     def _half_precision(self) -> bool:

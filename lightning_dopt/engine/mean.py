@@ -35,7 +35,7 @@ class MeanReplica:
         if self.world.size == 1:
             return value
         if value.nbytes > PART_BYTES:
-            for part in value.view(-1).split(PART_BYTES // value.itemsize):
+            for part in torch.split(value.view(-1), PART_BYTES // value.itemsize):
                 part.copy_((yield from self.mean(part, label)))
                 _wait_for_device(part)
             return value

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Size, Tensor
 
 from lightning_dopt.comm.world import Comm
@@ -106,7 +107,7 @@ class CompressedMean:
         if any(field.name not in self.anchors for field in part.fields):
             return (yield from self.engine.mean.mean(value, "consensus"))
         self._add_anchors(part, value, -1.0)
-        for message in value.split(PART_BYTES // value.itemsize):
+        for message in torch.split(value, PART_BYTES // value.itemsize):
             flight = self.channel(message).launch(message, self.engine.step, 0)
             message.copy_((yield from flight.finish()))
         self._add_anchors(part, value, 1.0)

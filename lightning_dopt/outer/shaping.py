@@ -39,6 +39,12 @@ class Sender(NamedTuple):
             roles = {name: _role_by_shape(shape) for name, shape in shapes.items()}
         return cls(inner_kind(optimizers), shapes, roles)
 
+    @property
+    def mostly_tables(self) -> bool:
+        """Whether tables hold most of the weights, as in a recommender. Only some of their rows move in a round."""
+        in_tables = sum(shape.numel() for name, shape in self.shapes.items() if self.role(name) == "table")
+        return 2 * in_tables > sum(shape.numel() for shape in self.shapes.values())
+
     def role(self, name: str) -> Role:
         """Return the role of a parameter."""
         return self.roles.get(name, "other")

@@ -8,8 +8,9 @@ from torch.nn.utils import prune
 import lightning_dopt as dopt
 from lightning_dopt._earlier.defaults import of_format
 from lightning_dopt.cli.describe import describe
+from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.engine import engine
-from lightning_dopt.ladder import codec_of
+from lightning_dopt.ladder import codec_of, rotating_codec
 from lightning_dopt.optim import Combined
 from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, bounded, roles_of
 from lightning_dopt.outer.inner import inner_kind
@@ -175,3 +176,13 @@ def test_dopt_describe_prints_the_syncs_that_run():
     assert text.count("sync '") == len(runners) == 4
     for runner in runners:
         assert text.count(repr(runner.sync.apply)) == text.count(repr(runner.sync.outer)) == 4
+
+
+def test_signs_follow_a_rotation_if_most_weights_are_in_tables():
+    def codec(plan, roles):
+        weights = {name: torch.zeros(4, 4, requires_grad=True) for name in "xyz"}
+        return dopt.Engine(plan, weights, SimulatedWorld.create(2)[0], roles=roles).runners[0].sync.codec
+
+    plan, most = dopt.plans.slow_link(bits=1), {"x": "table", "y": "table"}
+    assert codec(plan, most) == rotating_codec()
+    assert codec(plan, {"x": "table", "y": "head"}) == codec(of_format(4, plan), most) == codec_of(1)

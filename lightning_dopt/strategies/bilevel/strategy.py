@@ -135,7 +135,7 @@ class BilevelStrategy(ReplicaStrategy):
             index.lr,
             lambda: {n: b for n, b in module.named_buffers() if n in saved},
             self.buffer_policy == "average",
-            self.offload,
+            bool(self.offload),
         )
 
     # ------------------------------------------------------------------ the step

@@ -111,7 +111,7 @@ def _dequantize(model: Any, name: str) -> None:
         plain: Any
         with torch.device("meta"):
             if getattr(layer, "source_cls", None) is Conv1D:
-                plain = Conv1D(layer.out_features, layer.in_features)
+                plain = Conv1D(layer.out_features, layer.in_features)  # type: ignore[no-untyped-call]
                 weight = weight.T.contiguous()
             else:
                 plain = nn.Linear(layer.in_features, layer.out_features)

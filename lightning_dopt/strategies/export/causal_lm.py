@@ -139,7 +139,7 @@ def load_tokenizer(name: str) -> Any:
 
 def tokenizer_files(name: str) -> list[str]:
     """Return the original files of a loaded tokenizer. Converters need them, and ``transformers`` 5 does not write them."""
-    from transformers.utils import cached_file
+    from transformers.utils.hub import cached_file
 
     found = []
     for file in _TOKENIZER_FILES:
@@ -175,12 +175,12 @@ def bars_on_terminals_only() -> Iterator[None]:
 
     hides = logging.is_progress_bar_enabled() and not sys.stderr.isatty()
     if hides:
-        logging.disable_progress_bar()
+        logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     try:
         yield
     finally:
         if hides:
-            logging.enable_progress_bar()
+            logging.enable_progress_bar()  # type: ignore[no-untyped-call]
 
 
 def describe(

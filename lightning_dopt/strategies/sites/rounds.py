@@ -161,12 +161,13 @@ class SiteRounds:
         self.writes = Writes(present[name] for name in tensors.parameters)
         if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
             self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
-        layout.half_precision = mostly_16_bits([present[name] for name in tensors.parameters])
+        layout.sparse_changes = mostly_16_bits([present[name] for name in tensors.parameters])
         sender = Sender.of({name: present[name] for name in tensors.parameters}, loop.optimizers, roles_of(loop.module))
         if self.masks is not None:
             sender = sender._replace(masked=self.masks.names)
         for fragment in layout.fragments:
             fragment.sender = fragment.sync.sender(sender)
+            layout.sparse_changes |= fragment.sender.mostly_tables
             fragment.device = present[next(iter(tensors.parameters))].device
         with self._copies.following():
             state = self._run(partial(self._join, saved, loop.step, more))

@@ -115,9 +115,9 @@ def test_a_run_of_format_1_gets_nothing_that_its_release_cannot_read():
 def test_weights_of_16_bits_get_longer_rounds_instead_of_signs(monkeypatch):
     monkeypatch.setattr("lightning_dopt.strategies.sites.runtime.fitting.Sample", lambda *_: Sample(1.0, 1.0, 0.0))
     last = {}
-    for half_precision in (False, True):
+    for sparse_changes in (False, True):
         run = Run(plans.slow_link(), 60)
-        run.layout.half_precision = half_precision
+        run.layout.sparse_changes = sparse_changes
         run_virtually(run.together(2, store=[VirtualStore(run.bucket, latency=0.001) for _ in range(2)]))
-        last[half_precision] = rungs_of(run)[-1]
+        last[sparse_changes] = rungs_of(run)[-1]
     assert last == {False: (2, 1), True: (5, 4)}

@@ -285,8 +285,8 @@ class Layout:
         ValueError: a parameter is in no sync, or in two.
     """
 
-    half_precision = False
-    """Whether this site trains weights of 16 bits. Few of them move in a round, and signs would lose most of that."""
+    sparse_changes = False
+    """Whether this site mostly trains tables or weights of 16 bits. Few of these move in a round, which signs carry badly."""
 
     def __init__(
         self,
@@ -331,7 +331,7 @@ class Layout:
         if (wide, fitted) == (self.wide, self.fitted):
             return self
         layout = Layout(*self._arguments, wide, fitted)
-        layout.half_precision = self.half_precision
+        layout.sparse_changes = self.sparse_changes
         for fragment in layout.fragments:
             fragment.sender = self.fragments[0].sender
             fragment.device = self.fragments[0].device

@@ -118,7 +118,7 @@ class Offer:
     signs: bool = False
     """Whether the pieces have one bit for each value, in a run with rounds that fit the link."""
     masked: bool = False
-    """Whether the site rules out signs: it has masked gradients, or weights of 16 bits."""
+    """Whether the site rules out signs: it has masked gradients, or sparse changes."""
     latency: float = 0.0
     """Seconds of the site's last round that fewer bits would not shorten; 0 before its first."""
     transfer: float = 0.0

@@ -521,7 +521,7 @@ class Site:
         )
         if not self.layout.fitted:
             return offer
-        masked = bool(due.fragments[0].sender.masked) or self.layout.half_precision
+        masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes
         # No later round would make up for what signs leave out of the last change.
         signs = due.signs and not masked and not is_tail
         return replace(self.pace.with_times(offer), signs=signs, masked=masked)
