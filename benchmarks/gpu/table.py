@@ -138,6 +138,7 @@ CALLBACKS: dict[str, Row] = {
     "LowRank": Row("compressed_ddp", {}, lambda _: [callbacks.LowRank(rank=2)]),
     "Mergeability": Row("local_sgd", _ROUNDS, lambda _: [callbacks.Mergeability()]),
     "Progress": Row("diloco", _ROUNDS, lambda _: [callbacks.Progress()]),
+    "RunStatus": Row("diloco", _ROUNDS, lambda _: [callbacks.RunStatus()]),
     "RestartPoints": Row("diloco", _ROUNDS, lambda folder: [callbacks.RestartPoints(f"{folder}/points")]),
     "Teleport": Row("diloco", _ROUNDS, lambda _: [callbacks.Teleport(steps=1)], rectified),
 }

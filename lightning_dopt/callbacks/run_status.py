@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.callbacks.differential_privacy import DifferentialPrivacy
 from lightning_dopt.callbacks.readings_file import Courier
 from lightning_dopt.callbacks.run_state import Traffic, has_whole_model, last_step, ledger_of, rounds_of
 from lightning_dopt.comm.contributors import default_store
@@ -38,10 +39,10 @@ class RunStatus(Callback):
     to rank 0, so that no step waits for them. This works with every strategy, and needs a logger with a local folder.
 
     ``dopt fit`` adds this callback. A hosted run and one at a bucket need none, since their machines report to the store.
+    With ``DifferentialPrivacy`` it reports neither the training loss nor the number of samples, which have no noise.
     """
 
     _last: readings.Reading | None = None
-
     _loss: Tensor | float
 
     def __init__(self) -> None:
@@ -69,13 +70,17 @@ class RunStatus(Callback):
         """Count the batch."""
         if self._courier is None:
             return
+        if not _is_private(trainer):
+            self._count(trainer, outputs, batch)
+        if time.monotonic() - self._updated >= _UPDATE_SECONDS:
+            self._update(trainer)
+
+    def _count(self, trainer: Any, outputs: Any, batch: Any) -> None:
         self._samples += length_of(batch) * trainer.num_devices
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor) and loss.numel() == 1:
             self._loss = self._loss + loss.detach().float() * trainer.accumulate_grad_batches  # Lightning has divided
             self._batches += 1
-        if time.monotonic() - self._updated >= _UPDATE_SECONDS:
-            self._update(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Report the loss."""
@@ -133,7 +138,8 @@ class RunStatus(Callback):
         self._loss, self._batches = 0.0, 0
         self._updated = time.monotonic()
         counts = {name: total - self._before.get(name, 0) for name, total in self._totals(trainer).items()}
-        if has_whole_model(trainer):  # otherwise several ranks may work on the same samples
+        # Where a model is split, several ranks may work on the same samples.
+        if has_whole_model(trainer) and not _is_private(trainer):
             counts["samples"] = self._samples
         self._courier.reading = replace(
             _with_validation(self._courier.reading, trainer),
@@ -201,3 +207,7 @@ def _file(trainer: Any) -> Path | None:
         if isinstance(logger.log_dir, str | Path) and "://" not in str(logger.log_dir):
             return Path(logger.log_dir, readings.FILE).absolute()
     return None
+
+
+def _is_private(trainer: Any) -> bool:
+    return any(isinstance(callback, DifferentialPrivacy) for callback in trainer.callbacks)

@@ -19,9 +19,10 @@ _CALLBACKS = {
     "Mergeability",
     "Progress",
     "RestartPoints",
+    "RunStatus",
 }
 """Callbacks that use only private gradients, weights, times and validation, or only print. Our others are refused."""
-_INTERNAL = {"AfterCallbacks", "BeforeCallbacks", "Outcome", "RunLog"}
+_INTERNAL = {"AfterCallbacks", "BeforeCallbacks", "Opening", "Outcome", "RunLog", "Tracking"}
 """Callbacks that ``ReplicaStrategy`` and ``dopt fit`` add. They read no samples."""
 _TUNERS = {"LearningRateFinder", "BatchSizeFinder"}
 

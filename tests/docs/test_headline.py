@@ -11,7 +11,6 @@ from recipes import demo
 from recipes.llm import ByteGPT
 
 
-@pytest.mark.skipif(not headline.RESULT.exists(), reason="`make headline` has stored no result")
 @pytest.mark.parametrize("page", headline.PAGES, ids=lambda page: page.stem)
 def test_the_headline_is_not_stale(page):
     result = json.loads(headline.RESULT.read_text())

@@ -12,6 +12,7 @@ from lightning_dopt.privacy.senders import Senders
 
 ALLOWED = (
     "AdaptiveBatch CommHealth CommReport DifferentialPrivacy LeakageAudit LowRank Mergeability Progress RestartPoints"
+    " RunStatus"
 )
 PUBLIC = [kind for kind in family(Callback) if getattr(callbacks, kind.__name__, None) is kind]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from unittest import mock
@@ -39,6 +40,10 @@ def test_the_configuration_spends_its_budget(llama: str, tmp_path: Path, monkeyp
     assert (steps, rate < 1) == (2, True)
     assert 7.8 < budget.epsilon() <= 8
     assert all(".lora_" in name and value.any() for name, value in saved["state_dict"].items())
+    (file,) = Path("runs").rglob("readings.jsonl")  # other machines get these
+    readings = [json.loads(line) for line in file.read_text().splitlines()]
+    assert readings[-1]["step"] == 2
+    assert not any(reading.get(name) for reading in readings for name in ("samples", "loss_sum", "losses"))
 
 
 def test_the_command_refuses_in_one_line(llama: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

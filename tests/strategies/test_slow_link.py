@@ -74,7 +74,7 @@ def test_the_outer_gain_does_not_resonate_with_inner_momentum(optimizer):
 @pytest.mark.parametrize("options", [{}, {"within": 2}, {"sync_every": 4, "overlap": 0}])
 def test_the_same_call_made_the_streaming_rule_in_format_3(options):
     assert of_format(3, plans.slow_link(**options)) == plans.slow_link(**options, outer_lr=0.7)
-    assert of_format(4, plans.slow_link(**options)) == plans.slow_link(**options)
+    assert of_format(5, plans.slow_link(**options)) == plans.slow_link(**options)
 
 
 @pytest.mark.parametrize(
