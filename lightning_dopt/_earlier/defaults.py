@@ -37,7 +37,7 @@ def _of_format_4(plan: Any) -> Any:
     earlier.syncs = [copy.copy(sync) for sync in plan]
     for sync in earlier:
         if sync.outer == present:
-            lr = round(0.7 * min(1.0, (sync.when.period or 1) / 8) ** 0.5, 2)
+            lr = outer_lr_of_format_4(sync.when.period or 1)
             sync.outer = resolve("outer:ScaledNesterov")(lr)
     return earlier
 
@@ -50,6 +50,11 @@ def began_in(state: Mapping[str, Any]) -> int:
 def suits_large_models(began: int) -> bool:
     """Return whether a run may avoid means in float32, and adapts its messages to weights of 16 bits."""
     return began > 4
+
+
+def outer_lr_of_format_4(sync_every: int) -> float:
+    """Return the learning rate that ``slow_link`` gave its ``ScaledNesterov``."""
+    return float(round(0.7 * min(1.0, sync_every / 8) ** 0.5, 2))
 
 
 def _of_format_3(plan: Any) -> Any:

@@ -10,7 +10,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt.apply import Blocking, Delay, Lerp, Merge, Rebase
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.ladder import BITS, codec_of
-from lightning_dopt.outer import BoundedNesterov, Outer
+from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
@@ -40,7 +40,7 @@ def slow_link(
     bits: int | None = None,
     codec: Codec | None = None,
     within: int = 1,
-    outer: BoundedNesterov | None = None,
+    outer: Outer | None = None,
     **earlier: Any,
 ) -> Plan:
     """The first choice over a slow link: local updates at DDP's learning rate, in rounds that fit the link by themselves.
@@ -96,7 +96,8 @@ def slow_link(
         raise ValueError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
     packing = codec_of(bits or 4) if codec is None else codec
     streaming = of_slow_link(**earlier)
-    if outer is not None and streaming is not None:
+    # Saved configurations of format 4 get a ScaledNesterov, which the two earlier options replace.
+    if streaming is not None and not isinstance(outer, ScaledNesterov | None):
         raise ValueError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
     rule: Outer | None = outer or BoundedNesterov()
     merge: Merge = Rebase()

@@ -9,7 +9,7 @@ from lightning_dopt import plans
 from lightning_dopt.comm import ProcessGroupWorld, groups
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.lightning import TrainerFn, rank_zero_info
-from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans.slow_link import Rounds
 from lightning_dopt.strategies import _private
@@ -78,7 +78,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         bits: int | None = None,
         codec: Codec | None = None,
         within: int | Literal["auto"] = 1,
-        outer: BoundedNesterov | None = None,
+        outer: Outer | None = None,
         **options: Any,
     ) -> None:
         outer_lr = options.pop("outer_lr", _ABSENT)

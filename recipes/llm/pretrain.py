@@ -6,7 +6,6 @@ import math
 import os
 import zlib
 from argparse import ArgumentTypeError
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -168,12 +167,9 @@ class Pretraining(CausalLM):
             return super()._checksum()
         return zlib.crc32(str([(name, tuple(p.shape)) for name, p in self.model.named_parameters()]).encode())
 
-    @property
-    def pretrained_weights(self) -> Callable[[], dict[str, Tensor]]:
-        """Tell sites that no weight comes from the files of ``name``. A module without this attribute has them looked up."""
-        if self.pretrained:
-            raise AttributeError("pretrained_weights")
-        return dict
+    def pretrained_weights(self) -> dict[str, Tensor]:
+        """Tell sites to look up no weight in the files of ``name``. The first site stores them all."""
+        return {}
 
     def setup(self, stage: str) -> None:
         """Turn the length in tokens into steps. Collective."""

@@ -171,7 +171,7 @@ def test_a_run_of_format_4_keeps_its_rule_through_two_resumes(options, lr):
 
 
 def test_dopt_describe_prints_the_syncs_that_run():
-    text = describe(["slow_link", "-n", "2"])
+    text = describe(["slow_link", "-n", "2"]).partition("A run begins")[2]
     runners = simulation(dopt.plans.slow_link(), names="wxyz").engines[0].runners
     assert text.count("sync '") == len(runners) == 4
     for runner in runners:

@@ -6,6 +6,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt.cli.training import DoptCLI
+from lightning_dopt.outer import BoundedNesterov, ScaledNesterov
 
 EIGHT = "trainer: {strategy: {class_path: lightning_dopt.strategies.slow_link.SlowLinkStrategy, init_args: {sync_every: 8}}}"
 
@@ -33,3 +34,22 @@ def test_a_given_8_and_the_default_stay_apart_when_they_are_saved(tmp_path, kind
     first = opened(tmp_path, text, kind)
     again = opened(tmp_path, first.parser.dump(first.config), kind)
     assert first.trainer.strategy.plan.fit_link == again.trainer.strategy.plan.fit_link == adapts
+
+
+@pytest.mark.parametrize(
+    ("header", "options", "rule"),
+    [
+        ("# lightning_dopt format 4\n", "sync_every: 8", ScaledNesterov()),
+        ("# lightning_dopt format 4\n", "sync_every: 4", ScaledNesterov(0.49)),
+        (f"# {HEADER}\n", "sync_every: 4", BoundedNesterov()),
+        (
+            "",
+            "outer: {class_path: BoundedNesterov, init_args: {roles: {'*.w': table}}}",
+            BoundedNesterov(roles={"*.w": "table"}),
+        ),
+    ],
+)
+def test_a_saved_configuration_keeps_its_rule(tmp_path, header, options, rule):
+    first = opened(tmp_path, header + EIGHT.replace("sync_every: 8", options))
+    again = opened(tmp_path, first.parser.dump(first.config))
+    assert {sync.outer for cli in (first, again) for sync in cli.trainer.strategy.plan} == {rule}
