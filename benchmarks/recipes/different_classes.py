@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,15 @@ from PIL import Image
 from benchmarks.second_machine.jobs import DATA
 from benchmarks.tables import RESULTS
 from lightning_dopt.strategies import SlowLinkStrategy
+
+ROUNDS = {"sync_every": 8, "fragments": 4, "overlap": 2}
+"""The first setting of ``slow_link``, fixed so that the result does not depend on times."""
+CASES = [
+    ("`slow_link`", partial(SlowLinkStrategy, **ROUNDS), None),
+    ("`slow_link` with `outer_lr=0.7`", partial(SlowLinkStrategy, **ROUNDS, outer_lr=0.7), None),
+    ("DDP", DDPStrategy, None),
+    ("DDP", DDPStrategy, False),
+]
 
 
 class OwnFolder(PictureFolder):
@@ -63,10 +73,10 @@ def main() -> None:
     rows = []
     with tempfile.TemporaryDirectory() as root:
         write(Path(root))
-        for name, strategy in (("`slow_link`", SlowLinkStrategy), ("DDP", DDPStrategy)):
-            for statistics, freeze in (("of each batch", False), ("pretrained (the default here)", None)):
-                rows.append([name, statistics, *run(root, strategy, freeze)])
-                print(*rows[-1], sep=" | ", flush=True)
+        for name, strategy, freeze in CASES:
+            statistics = "of each batch" if freeze is False else "pretrained"
+            rows.append([name, statistics, *run(root, strategy, freeze)])
+            print(*rows[-1], sep=" | ", flush=True)
     table = {"columns": ["strategy", "statistics", "validation loss", "accuracy"], "rows": rows}
     method = {"command": "python -m benchmarks.recipes.different_classes", "hardware": "CPU", "spread": "one run each"}
     (RESULTS / "different_classes.json").write_text(json.dumps(method | table, indent=1) + "\n")

@@ -1,11 +1,11 @@
-"""What is a second machine worth? The final loss of one machine, DDP and ``slow_link``, each at its best learning rate.
+"""What is a second machine worth? The final loss of one machine and DDP at their best learning rates, and of ``slow_link``.
 
 ``python -m benchmarks.second_machine [JOB ...]`` takes about an hour on two cores. ``DOPT_BENCHMARK_DATA`` names a folder with Tiny
 Shakespeare and 12,000 pictures of CIFAR-10, see ``jobs.py``. Runs that ``docs/_data/results/second_machine.json`` holds are not
 repeated.
 
 Rates are a factor of two apart. The search begins with three, and continues until the best has a worse one on each side.
-``slow_link`` is pinned to the rung that fits 20 Mbit/s and this processor, so that all its rates and seeds have the same.
+``slow_link`` has DDP's learning rate, and the rounds and bits that fit 20 Mbit/s and this processor, fixed for all seeds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def tuned(name: str, rung: Rung, method: str, ranks: int, around: int = 0) -> in
 
 
 def measure(name: str, ranks: int) -> None:
-    """Tune the three methods, and repeat their best runs with more seeds."""
+    """Tune the baselines, and repeat the best runs with more seeds."""
     print(f"{name}, {ranks} ranks", flush=True)
     JOBS[name].data()
     key = report.rung_key(name, ranks)
@@ -56,16 +56,15 @@ def measure(name: str, ranks: int) -> None:
         whole_runs.keep(RESULTS, {key: runs.apart(runs.rung_of, JOBS[name], ranks)._asdict()})
     rung = Rung(**whole_runs.read(RESULTS)[key])
     ddp = tuned(name, rung, "ddp", ranks)
-    best = [
-        ("ddp", ranks, ddp),
-        ("slow_link", ranks, ddp),
-        ("slow_link", ranks, tuned(name, rung, "slow_link", ranks, ddp)),
-    ]
-    best += [("ddp", 1, tuned(name, rung, "ddp", 1, ddp))]
-    best += [("slow_link", 1, best[-1][2])] if ranks == 2 else []
-    for seed in range(JOBS[name].seeds if ranks == 2 else 1):
-        for run in best:
-            loss(name, rung, *run, seed)
+    alone = tuned(name, rung, "ddp", 1, ddp)
+    for seed in report.seeds(name, ranks):
+        loss(name, rung, "ddp", 1, alone, seed)
+        loss(name, rung, "ddp", ranks, ddp, seed)
+        loss(name, rung, "slow_link", ranks, ddp, seed)
+    row = report.row_of(name, ranks)
+    if ranks == 2 and row.ours < 0.99 * row.ddp:  # how much of this lead does one machine get from the outer step?
+        for seed in report.seeds(name, ranks):
+            loss(name, rung, "slow_link", 1, alone, seed)
 
 
 def main() -> None:

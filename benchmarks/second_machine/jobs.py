@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import functools
 import math
 import os
@@ -41,6 +42,7 @@ class Job:
         sorted_by_target: Whether each rank has its own stretch of the samples, sorted by class.
         bf16: Whether steps run under autocast.
         pretrains: Whether the learning rate has the schedule of ``llm/pretrain``.
+        in_order: Whether each rank has its own stretch of the samples, in the order of the data.
     """
 
     title: str
@@ -55,6 +57,7 @@ class Job:
     sorted_by_target: bool = False
     bf16: bool = False
     pretrains: bool = False
+    in_order: bool = False
 
     def indices(self, rank: int, ranks: int, seed: int) -> Tensor:
         """Return the samples of a rank, shape (steps, batch_size). Ranks have disjoint shares, and repeat them if they must."""
@@ -63,6 +66,8 @@ class Job:
         order = torch.randperm(len(targets), generator=generator)
         if self.sorted_by_target:
             order = order[targets[order].argsort(stable=True)]
+        if self.in_order:
+            order = order.sort().values
         own = order.chunk(ranks)[rank]
         needed = self.steps * self.batch_size
         epochs = [own[torch.randperm(len(own), generator=generator)] for _ in range(math.ceil(needed / len(own)))]
@@ -146,6 +151,20 @@ def _shakespeare(tokenizer: str = DISTILGPT2) -> tuple[Batch, Batch]:
 
 
 @functools.cache
+def _two_corpora() -> tuple[Batch, Batch]:
+    """Equally many windows of Shakespeare and of Python's ``argparse.py``, one corpus after the other."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(PYTHIA)
+    training, validation = [], []
+    for file in (_file("tinyshakespeare/input.txt"), Path(argparse.__file__)):
+        tokens = torch.tensor(tokenizer(file.read_text()[:100_000], verbose=False)["input_ids"])
+        training.append(tokens[:16_000])
+        validation.append(tokens[16_000:17_600])
+    return _windows(torch.cat(training), 32), _windows(torch.cat(validation), 32)
+
+
+@functools.cache
 def _cifar() -> tuple[Batch, Batch]:
     arrays = numpy.load(_file("cifar10_12k/cifar10_12k.npz"))
 
@@ -222,7 +241,7 @@ _LLAMA_TEXT, _PYTHIA_TEXT = (functools.partial(_shakespeare, tokenizer) for toke
 JOBS = {
     "gpt": Job("the GPT of `make run`", _GPT, _SOURCES, 8, 400, 3e-3),
     "small_gpt": Job("a smaller GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
-    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=6),
+    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=3),
     "long_gpt": Job("the smaller GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
     "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
     "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4),
@@ -235,4 +254,11 @@ JOBS = {
     "ratings": Job("a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2),
     "regression": Job("an MLP regression", other_models.mlp, other_models.table, 32, 800, 2e-2, seeds=3),
     "denoiser": Job("a convolutional denoiser", other_models.denoiser, _noisy_cifar, 4, 400, 1.6e-2),
+    "clicks": Job(
+        "clicks from bags of features", other_models.clicker, other_models.clicks, 64, 400, 2e-2, unseen=True
+    ),
+    "corpora": Job(
+        "Pythia-14M, a corpus for each rank", _pythia, _two_corpora, 2, 64, 5e-5, unseen=True, in_order=True
+    ),
+    "forecast": Job("a GRU forecaster", other_models.Forecaster, other_models.series, 16, 400, 2e-2, unseen=True),
 }

@@ -81,3 +81,41 @@ def denoiser() -> nn.Module:
     convolution = functools.partial(nn.Conv2d, kernel_size=3, padding="same")
     blocks = [_Residual(nn.GroupNorm(4, 24), nn.SiLU(), convolution(24, 24, dilation=gap)) for gap in (1, 2, 1)]
     return nn.Sequential(convolution(4, 24), *blocks, convolution(24, 3))
+
+
+@functools.cache
+def clicks() -> tuple[Batch, Batch]:
+    """Bags of 12 out of 5,000 features. The odds of a click depend on their sum and on an interaction."""
+    generator = torch.Generator().manual_seed(0)
+    bags = _long_tail(5000, 12 * 70_000, generator).view(-1, 12)
+    first, second, third = torch.randn(3, 5000, generator=generator)[:, bags].sum(2) / 12**0.5
+    clicked = torch.bernoulli((3 * first + 2 * second * third).sigmoid(), generator=generator)
+    return _split(bags, clicked.long(), 10_000)
+
+
+def clicker() -> nn.Module:
+    """A bag of embeddings with a classifier."""
+    return nn.Sequential(nn.EmbeddingBag(5000, 16), nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 2))
+
+
+@functools.cache
+def series() -> tuple[Batch, Batch]:
+    """Noisy sums of two waves with random frequencies: 16 values, and the 4 that follow."""
+    generator = torch.Generator().manual_seed(0)
+    frequency, phase = torch.rand(2, 16_000, 2, 1, generator=generator)
+    waves = (1.5 * frequency * torch.arange(20) + 2 * torch.pi * phase).sin().sum(1)
+    values = torch.normal(waves, 0.1, generator=generator)
+    return _split(values[:, :16, None], values[:, 16:], 2000)
+
+
+class Forecaster(nn.Module):
+    """A recurrent network."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.recurrent = nn.GRU(1, 48, batch_first=True)
+        self.output = nn.Linear(48, 4)
+
+    def forward(self, past: Tensor) -> Tensor:
+        _, state = self.recurrent(past)
+        return self.output(state[0])

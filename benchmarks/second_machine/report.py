@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import math
 from statistics import mean
 from typing import NamedTuple
 
 from benchmarks.second_machine.jobs import JOBS
-from benchmarks.tables import Table, stored
+from benchmarks.tables import RESULTS, Table
 from lightning_dopt.ladder import Rung
 
 ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
-ROWS += ["long_gpt", "pythia", "lora", "vit"]
+ROWS += ["ratings", "regression", "denoiser", "long_gpt", "pythia", "lora", "vit", "clicks", "forecast", "corpora"]
 COMMAND = "python -m benchmarks.second_machine"
 
 
@@ -34,19 +35,23 @@ class Row(NamedTuple):
 
     title: str
     rung: Rung
+    rate: float
+    """DDP's best learning rate."""
     alone: float
     ddp: float
     ours: float
     """At DDP's best rate."""
-    tuned: str
-    """At its own best rate, with that as a multiple of DDP's."""
-    half_and_twice: str
     ours_alone: float | None
 
 
-def _row(name: str) -> Row:
-    job, _, count = name.partition(":")
-    ranks, results = int(count or 2), stored("second_machine")
+def seeds(job: str, ranks: int) -> range:
+    """Return the seeds of a row."""
+    return range(JOBS[job].seeds if ranks == 2 else 1)
+
+
+def row_of(job: str, ranks: int) -> Row:
+    """Return the mean losses of a job, from the file."""
+    results = json.loads((RESULTS / "second_machine.json").read_text())
     rung = Rung(**results[rung_key(job, ranks)])
 
     def losses(method: str, ranks: int) -> dict[float, list[float]]:
@@ -58,39 +63,36 @@ def _row(name: str) -> Row:
         return found
 
     alone, ddp, ours = losses("ddp", 1), losses("ddp", ranks), losses("slow_link", ranks)
-    alone_rate, rate, own_rate = (min(runs, key=lambda rate: runs[rate][0]) for runs in (alone, ddp, ours))
+    alone_rate, rate = (min(runs, key=lambda rate: runs[rate][0]) for runs in (alone, ddp))
     single = losses("slow_link", 1).get(alone_rate) if ranks == 2 else None
     return Row(
-        JOBS[job].title + (f", {ranks} ranks" if count else ""),
+        JOBS[job].title + (f", {ranks} ranks" if ranks != 2 else ""),
         rung,
+        rate,
         mean(alone[alone_rate]),
         mean(ddp[rate]),
         mean(ours[rate]),
-        f"{mean(ours[own_rate]):.3f} ({own_rate / rate:g})",
-        ", ".join(f"{ours[other][0] / ddp[other][0] - 1:+.1%}" for other in (rate / 2, rate * 2)),
         mean(single) if single else None,
     )
 
 
-def _table(columns: list[str], rows: list[list[object]]) -> Table:
-    spread = (
-        "the mean of six seeds for the ResNet, "
-        "of three for the smaller GPT on two ranks, the ViT and the ConvNets, else one seed"
-    )
-    return Table(columns, rows, COMMAND, "CPU", spread)
-
-
 def _jobs(unseen: bool) -> Table:
-    rows = []
-    for row in (_row(name) for name in ROWS if JOBS[name.partition(":")[0]].unseen == unseen):
-        losses = [f"{loss:.3f}" for loss in (row.alone, row.ddp, row.ours)]
-        single = None if row.ours_alone is None else f"{row.ours_alone:.3f}"
+    rows: list[list[object]] = []
+    for name in ROWS:
+        job, _, count = name.partition(":")
+        if JOBS[job].unseen != unseen:
+            continue
+        ranks = int(count or 2)
+        row = row_of(job, ranks)
+        losses = [f"{loss:#.4g}" for loss in (row.alone, row.ddp, row.ours)]
+        single = None if row.ours_alone is None else f"{row.ours_alone:#.4g}"
         setting = f"{row.rung.options['sync_every']} / {row.rung.overlap} / {row.rung.bits}"
-        rows.append(
-            [row.title, setting, *losses, f"{row.ours / row.ddp - 1:+.1%}", row.tuned, row.half_and_twice, single]
-        )
-    columns = ["job", "round / overlap / bits", "one machine", "DDP", "`slow_link`", "against DDP", "at its best rate"]
-    return _table([*columns, "against DDP at half and twice the rate", "one machine with `slow_link`"], rows)
+        against = f"{row.ours / row.ddp - 1:+.1%}"
+        kept = f"{(row.alone - row.ours) / (row.alone - row.ddp):.0%}"
+        rows.append([row.title, len(seeds(job, ranks)), setting, *losses, against, kept, single])
+    columns = ["job", "seeds", "round / overlap / bits", "one machine", "DDP", "`slow_link`", "against DDP"]
+    columns += ["share of DDP's gain", "one machine with `slow_link`"]
+    return Table(columns, rows, COMMAND, "CPU", "means over the seeds")
 
 
 def chosen() -> Table:
@@ -101,11 +103,3 @@ def chosen() -> Table:
 def unseen() -> Table:
     """The other jobs."""
     return _jobs(unseen=True)
-
-
-def headline() -> Table:
-    """For the README: each model once, on two ranks."""
-    rows = [_row(name) for name in ("gpt", "llama", "resnet", "vit", "lora", "whole")]
-    cells = [[row.title, *(f"{loss:.3f}" for loss in (row.alone, row.ddp, row.ours, row.ours_alone))] for row in rows]
-    columns = ["validation loss", "one machine", "two, DDP", "two, `slow_link`", "one, `slow_link`"]
-    return Table(columns, cells, COMMAND, "CPU", "one seed; the mean of six for the ResNet, of three for the ViT")

@@ -90,7 +90,8 @@ def simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: R
     """Return the final validation loss of simulated ranks, with other ``constants`` of the rule if any are given."""
     model = model_of(job, seed)
     samples = [job.indices(rank, ranks, seed) for rank in range(ranks)]
-    rule = BoundedNesterov(**{"roles": roles_of(model)} | constants)  # a simulation has no module to ask
+    roles = {name: role for name, role in roles_of(model).items() if model.get_parameter(name).requires_grad}
+    rule = BoundedNesterov(**{"roles": roles} | constants)  # a simulation has no module to ask
     plan = dopt.plans.slow_link(**rung.options, outer=rule)
     if method == "ddp":  # the mean gradient is that of all batches in one
         samples, plan = [torch.cat(samples, 1)], dopt.Plan()
@@ -102,7 +103,7 @@ def simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: R
         job.training_loss(forward, samples[rank][step - 1]).backward()
         nn.utils.clip_grad_norm_(replica.values(), CLIP)
 
-    weights = dict(model.named_parameters())
+    weights = {name: p for name, p in model.named_parameters() if p.requires_grad}
     run = dopt.Simulation(plan, len(samples), lambda _: weights, backward, lambda ps: job.make_optimizer(ps, rate))
     run.run(job.steps).finish()
     for name, weight in weights.items():

@@ -146,7 +146,7 @@ def test_the_guide_reads_deep_and_turned_pictures_as_training_does(capsys) -> No
     guide = (Path(__file__).parents[2] / "docs/guides/finetune_vision.md").read_text()
     snippet, names = re.search(r"```python no-run\n(.*?)```", guide, re.DOTALL)[1], {}
     exec(snippet.replace("new.jpg", "photos/val/a/3.tif"), names)
-    assert torch.equal(names["picture"], seen[0])
+    assert torch.equal(names["image"], seen[0])
     assert torch.equal(names["logits"], module.eval()(seen))
     found(bits=16)
     assert "3 of 3 pictures are nearly black" in capsys.readouterr().err
