@@ -90,7 +90,8 @@ def test_two_machines_end_with_one_model(recipe, machines, capsys):  # noqa: F81
     main(["status", "rented/dopt_run"])
     status = capsys.readouterr().out
     assert f"step {STEPS} of {STEPS}" in status
-    counted = {row[0]: row[1] for row in map(str.split, status.splitlines()) if row}
+    rounds = status.partition("Finished at")[0]
+    counted = {row[0]: row[1] for row in map(str.split, rounds.splitlines()) if row}
     assert all(int(counted[name]) > 0 for name in MACHINES), status
 
     weights = []
