@@ -16,7 +16,7 @@ from benchmarks import tables
 from benchmarks.support import whole_runs
 from benchmarks.support.whole_runs import ROOT, Result, duration, megabytes
 from benchmarks.tables import Table
-from lightning_dopt.ladder import FRAGMENTS, Rung
+from lightning_dopt.sync.ladder import FRAGMENTS, Rung
 
 MBIT, STEPS = 20.0, 400
 RESULTS = ROOT / "docs" / "_data" / "results" / "slow_link.json"

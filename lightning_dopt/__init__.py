@@ -1,7 +1,6 @@
 """Decentralized and communication-efficient training for PyTorch Lightning."""
 
 from lightning_dopt import _earlier, compress, optim, outer, plans, topology
-from lightning_dopt.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
 from lightning_dopt.combine import (
     Chebyshev,
     Clipped,
@@ -53,16 +52,18 @@ from lightning_dopt.corrections import (
     Stiefel,
 )
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.outer import HeavyBall, Nesterov
-from lightning_dopt.pace import LocalSteps
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.schedules import QSR, After, AtEnd, Bernoulli, ByBytes, Drifted, Either, Every, Until
-from lightning_dopt.simulate import Simulation
 from lightning_dopt.strategies.bilevel import runtime as bilevel
 from lightning_dopt.strategies.pipeline import runtime as pipeline
 from lightning_dopt.strategies.sharded import experts
 from lightning_dopt.strategies.sharded import runtime as sharded
 from lightning_dopt.strategies.zeroth_order import runtime as zeroth_order
+from lightning_dopt.sync.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
+from lightning_dopt.sync.pace import LocalSteps
+from lightning_dopt.sync.schedules import QSR, After, AtEnd, Bernoulli, ByBytes, Drifted, Either, Every, Until
+from lightning_dopt.sync.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
 from lightning_dopt.topology import (
     Complete,
     Directed,
@@ -77,12 +78,13 @@ from lightning_dopt.topology import (
     Torus,
     Tree,
 )
-from lightning_dopt.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
 from lightning_dopt_command import __version__ as __version__
 from lightning_dopt_command import emulated as _emulated
 
 # isort: split
 from lightning_dopt.comm import interface as _interface
+from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
+from lightning_dopt.processes.rendezvous import checked_start
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
     AsyncLocalStrategy,
@@ -112,8 +114,6 @@ from lightning_dopt.strategies import (
     ZerothOrderStrategy,
     register,
 )
-from lightning_dopt.strategies.loops import FabricStrategy, Run, attach, attach_trainer
-from lightning_dopt.strategies.processes.rendezvous import checked_start
 
 register()
 _emulated.forget_interface()

@@ -10,12 +10,10 @@ from typing import Any, Literal, TypeVar, get_args
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_dopt import _plan_checks as checks
 from lightning_dopt._earlier.options import of_sync
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
 from lightning_dopt._utils.part import Part, as_part
 from lightning_dopt._utils.random import key
-from lightning_dopt.apply import Apply, Blocking
 from lightning_dopt.combine import Combine, Mixing
 from lightning_dopt.compress import Identity, Sign
 from lightning_dopt.compress.base import Codec
@@ -23,11 +21,13 @@ from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.outer.shaping import Message, Sender, Shaping
-from lightning_dopt.schedules import Every, When
+from lightning_dopt.sync import checks
+from lightning_dopt.sync.apply import Apply, Blocking
+from lightning_dopt.sync.schedules import Every, When
+from lightning_dopt.sync.transport import Transport, is_plain
+from lightning_dopt.sync.what import What, what_of
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.transport import Transport, is_plain
-from lightning_dopt.what import What, what_of
 
 __all__ = ["OnNonfinite", "Plan", "Signal", "Sync"]
 
@@ -44,7 +44,7 @@ class Sync(Part):
     Args:
         when: Schedule: the optimizer steps at which ranks communicate.
         what: The tensors: ``"parameters"``, ``"gradients"``, ``"buffers"``, ``"optimizer.<state>"`` or an object of
-            :mod:`lightning_dopt.what` that also selects by name.
+            :mod:`lightning_dopt.sync.what` that also selects by name.
         signal: ``"value"`` sends the tensors themselves; ``"delta"`` sends their change since the anchor
             (``anchor - live``), which all ranks must share. ``None`` picks ``"delta"`` for parameters over the complete
             graph when there is an outer optimizer or a lossy codec, ``"value"`` otherwise.
@@ -57,8 +57,8 @@ class Sync(Part):
         apply: Determines when and how the result is applied to the live tensors.
         transport: Communication over the complete graph: ``"all_reduce"`` sums linear messages, ``"all_gather"`` sends
             all messages to all ranks, ``"two_phase"`` averages chunks and compresses the mean a second time
-            (:class:`~lightning_dopt.transport.TwoPhase`). ``"auto"`` chooses by message size and link speed, see
-            :func:`~lightning_dopt.transport.choose`. Over other graphs, neighbors exchange messages.
+            (:class:`~lightning_dopt.sync.transport.TwoPhase`). ``"auto"`` chooses by message size and link speed, see
+            :func:`~lightning_dopt.sync.transport.choose`. Over other graphs, neighbors exchange messages.
         isotropic: Whether each rank levels the singular values of every matrix of its change before it encodes it, see
             :func:`~lightning_dopt.outer.newton_schulz.make_isotropic`. Needs ``signal="delta"``. Unlike the outer optimizer
             :class:`~lightning_dopt.outer.Isotropic`, it keeps anchors equal on unlike hardware, and works on shards. Parameters
@@ -168,7 +168,7 @@ class Plan(Part):
             Each steps its share of the anchor, and one more all-gather inside the site joins the shares. Results are the same.
         last_round: Whether training ends with one more round for the steps that have not been sent, after which all replicas
             take the anchor. The final model then costs the bytes of a round with its codec, instead of a mean in float32.
-        fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.ladder`. Needs the
+        fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.sync.ladder`. Needs the
             two fragments and the codec of ``slow_link()``; each fragment is sent in two halves. The syncs run
             as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
 

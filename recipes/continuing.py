@@ -9,8 +9,8 @@ from typing import Any
 from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
 
+from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.data import PartitionSampler
-from lightning_dopt.strategies.resume.rank_files import RankFiles
 
 
 def continuing(sampler: PartitionSampler, trainer: Trainer | None, batch_size: int) -> PartitionSampler:

@@ -7,11 +7,11 @@ import signal
 import threading
 from typing import Any
 
+from lightning_dopt.checkpoints._private_loops import has_stages
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
+from lightning_dopt.processes.stop_signal import TERMINATED
 from lightning_dopt.strategies.base import BaseStrategy
-from lightning_dopt.strategies.processes.stop_signal import TERMINATED
-from lightning_dopt.strategies.resume import has_stages
 from lightning_dopt.tools import check_int
 
 from .length import WholeRun

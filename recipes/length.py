@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_dopt import export
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.lightning import CombinedLoader, LightningModule, Trainer, rank_zero_info
-from lightning_dopt.strategies import ReplicaStrategy, export
+from lightning_dopt.strategies import ReplicaStrategy
 from lightning_dopt.tools import check_int
 
 from .sites import can_compare

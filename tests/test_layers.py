@@ -13,18 +13,20 @@ from lightning_dopt._earlier import table
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
-callbacks cli combine comm compress contrib corrections data engine files lowrank optim outer plans privacy strategies topology
+callbacks checkpoints cli combine comm compress contrib corrections data engine export files flat lightning loops lowrank
+optim outer plans privacy processes sites strategies sync topology
 _command _earlier _utils
 """
 LAYERS = """
-_command _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity _earlier _utils/random
-_utils/tensors _utils/probe _utils/later _utils/memory _utils/units _utils/ownership _utils/__init__ limits files tools
-comm topology schedules what layouts slots pace compress optim outer apply combine transport
-ladder corrections _plan_checks plan plans
-engine simulate engine/forecast privacy/audit lowrank
+_command errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity
+checkpoints/format _earlier _utils/random
+_utils/tensors _utils/probe _utils/later _utils/memory _utils/units _utils/ownership _utils files tools
+comm topology sync flat compress optim outer sync/apply combine sync/transport
+sync/ladder corrections sync/checks plan sync/elastic_checks plans
+engine engine/simulate engine/forecast sites privacy/audit lowrank
 lightning data
-strategies/_private strategies/resume strategies/processes strategies/base strategies/replica strategies/named
-families strategies/slow_link strategies/lockstep strategies/export strategies/__init__ strategies/loops
+checkpoints processes strategies/base strategies/replica strategies/named
+families strategies/slow_link strategies/lockstep export strategies/__init__ loops
 privacy contrib callbacks recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
@@ -33,14 +35,13 @@ FAMILIES = _FAMILIES.split()
 BETWEEN_FAMILIES = {
     ("local_learning", "pipeline"),  # cuts a network as a pipeline does
     ("pipeline", "local_learning"),  # lets its stages learn on their own
-    ("sites", "elastic"),  # follows the same plans
     ("sites", "sharded"),  # a site may shard its replica
 }
 RUNTIMES = ("runtime", "split", "experts", "planner")
 EXCEPTIONS = {
     ("_command", "cli"),  # only for a command that needs torch
-    ("_command", "families"),  # only for annotations: the runtime of sites is loaded under another name
-    ("_plan_checks", "plan"),  # only for annotations
+    ("_command", "sites"),  # only for annotations: the runtime of sites is loaded under another name
+    ("sync/checks", "plan"),  # only for annotations
 }
 PRIVATE_USERS = Path(__file__).with_name("private_names.txt")
 """The files that use private names of other libraries. Remove lines; for a new use, take a file that is listed."""
@@ -111,7 +112,7 @@ def test_the_core_does_not_import_contrib() -> None:
 
 def test_no_runtime_imports_lightning_or_a_strategy() -> None:
     found = [(here, there) for here, there in imports() if is_runtime(here)]
-    assert {family(here) for here, _ in found} == set(FAMILIES) - {"local_learning"}
+    assert {family(here) for here, _ in found} == set(FAMILIES) - {"local_learning", "sites"}  # the latter has a layer
     wall = ORDER.index("lightning")
     assert not [(here, there) for here, there in found if not is_runtime(there) and ORDER.index(place(there)) >= wall]
 
@@ -125,7 +126,7 @@ def test_one_file_knows_where_lightning_comes_from() -> None:
         if isinstance(node, ast.Import | ast.ImportFrom)
         and "lightning" in {(getattr(node, "module", None) or name.name).split(".")[0] for name in node.names}
     }
-    assert found == {"lightning", "cli/training"}
+    assert found == {"lightning/__init__", "cli/training"}
 
 
 def test_earlier_paths_hide_no_file_and_the_package_uses_none() -> None:

@@ -36,11 +36,11 @@ from lightning_dopt import (
     Simulation,
     Sync,
 )
-from lightning_dopt.apply import Blocking, Delay
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.registry import by_name
 from lightning_dopt.engine.forecast import forecast, square_layers
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Blocking, Delay
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import DirectedRing, Exponential
 
 SHAPES = square_layers(200_000, 128)

@@ -28,7 +28,7 @@ from torch import Tensor
 from benchmarks.gpu.ranks import Place, Ranks
 from benchmarks.gpu.table import TABLE, Row
 from benchmarks.gpu.tasks import Task, classify
-from lightning_dopt.strategies.processes import stop_signal
+from lightning_dopt.processes import stop_signal
 
 SIGNALED = 3
 """The step after which the last rank gets SIGTERM."""

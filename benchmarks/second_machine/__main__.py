@@ -22,7 +22,7 @@ from benchmarks import tables
 from benchmarks.second_machine import report, runs
 from benchmarks.second_machine.jobs import JOBS
 from benchmarks.support import whole_runs
-from lightning_dopt.ladder import Rung
+from lightning_dopt.sync.ladder import Rung
 
 RESULTS = tables.RESULTS / "second_machine.json"
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.second_machine.jobs import JOBS
 from benchmarks.tables import RESULTS, Table
-from lightning_dopt.ladder import Rung
+from lightning_dopt.sync.ladder import Rung
 
 ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
 ROWS += ["ratings", "regression", "denoiser", "long_gpt", "pythia", "lora", "vit", "clicks", "forecast", "corpora"]

@@ -19,9 +19,9 @@ from torch.utils.data import DataLoader
 import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
 from lightning_dopt.engine.forecast.closed_form import settled
-from lightning_dopt.ladder import FRAGMENTS, Rung
+from lightning_dopt.engine.simulate import Replica
 from lightning_dopt.outer import BoundedNesterov, roles_of
-from lightning_dopt.simulate import Replica
+from lightning_dopt.sync.ladder import FRAGMENTS, Rung
 
 T = TypeVar("T")
 LINK = dopt.Link(mbit=20)

@@ -68,10 +68,10 @@ def _wait_for(path: Path) -> None:
 
 async def _move_snapshot(word: str, congestion: str) -> dict[str, Any]:
     """Upload and download a snapshot with the code of the sites, each time as a machine that has just connected."""
-    from lightning_dopt.strategies.sites.runtime import snapshots  # imports torch
-    from lightning_dopt.strategies.sites.runtime.client import Client
-    from lightning_dopt.strategies.sites.runtime.host.invitation import Invitation
-    from lightning_dopt.strategies.sites.runtime.host.store import HostStore
+    from lightning_dopt.sites import snapshots  # imports torch
+    from lightning_dopt.sites.client import Client
+    from lightning_dopt.sites.host.invitation import Invitation
+    from lightning_dopt.sites.host.store import HostStore
 
     content, found = os.urandom(SNAPSHOT), {}
     for direction in ("up", "down"):

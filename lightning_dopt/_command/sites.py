@@ -21,8 +21,8 @@ def without_torch(folder: str, name: str) -> ModuleType:
 
 
 def runtime(name: str) -> ModuleType:
-    """Import a module of ``lightning_dopt.strategies.sites.runtime`` that needs no torch."""
-    return without_torch("strategies/sites/runtime", name)
+    """Import a module of ``lightning_dopt.sites`` that needs no torch."""
+    return without_torch("sites", name)
 
 
 def answer(command: str, words: Sequence[str]) -> str:

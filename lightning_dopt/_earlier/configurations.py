@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_dopt._earlier.defaults import outer_lr_of_format_4
-from lightning_dopt._earlier.formats import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT
 
 HEADER = f"lightning_dopt format {FORMAT}, configuration 2"
 """The comment at the top of a saved configuration."""

@@ -6,9 +6,10 @@ from typing import Any
 
 import torch
 
-from lightning_dopt._earlier import formats, options, table
+from lightning_dopt._earlier import options, table
 from lightning_dopt._earlier.lookup import family, is_ours, resolve, spelling
 from lightning_dopt._utils.part import Part
+from lightning_dopt.checkpoints.format import FORMAT, refuse_newer
 
 
 def install() -> None:
@@ -38,14 +39,14 @@ for _earlier, _present in table.ALIASES.items():
 
 
 def _state(part: Part) -> dict[str, Any]:
-    return {**vars(part), "_format": formats.FORMAT}
+    return {**vars(part), "_format": FORMAT}
 
 
 def _restore(part: Part, state: dict[str, Any]) -> None:
     state = dict(state)
     version = state.pop("_format", None)
     if version is not None:
-        formats.refuse_newer(version, f"the pickled {type(part).__name__}")
+        refuse_newer(version, f"the pickled {type(part).__name__}")
         _fill(part, state)
         return
     for path, earlier, present in table.ATTRIBUTES:

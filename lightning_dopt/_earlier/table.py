@@ -27,7 +27,6 @@ PACKAGES: dict[str, str] = {
     "report": "cli.report_page",
     "pipeline": "strategies.pipeline.runtime",
     "local_learning": "strategies.local_learning",
-    "sites": "strategies.sites.runtime",
     "elastic": "strategies.elastic.runtime",
     "asynchronous": "strategies.asynchronous.runtime",
     "zeroth_order": "strategies.zeroth_order.runtime",
@@ -37,11 +36,27 @@ PACKAGES: dict[str, str] = {
     "experts": "strategies.sharded.experts",
     "sequence": "strategies.sequence_parallel.runtime",
     "planner": "strategies.planned.planner",
-    "export": "strategies.export",
+    "strategies.export": "export",
+    "strategies.loops": "loops",
+    "apply": "sync.apply",
+    "pace": "sync.pace",
+    "schedules": "sync.schedules",
+    "what": "sync.what",
+    "simulate": "engine.simulate",
+    "slots": "flat.slots",
+    "limits": "files.limits",
 }
 """Documented packages that have moved, with all their modules. Only the path of a module inside one gives a warning."""
 
+INTERNAL_PACKAGES: dict[str, str] = {
+    "strategies.processes": "processes",
+    "strategies.resume": "checkpoints",
+    "strategies.sites.runtime": "sites",
+}
+"""Other packages that have moved with all their modules. Each earlier path gives a warning."""
+
 MODULES: dict[str, str | None] = {
+    **INTERNAL_PACKAGES,
     **{f"_{name}": f"_utils.{name}" for name in _UTILS.split()},
     "adaptive": "outer.adaptive",
     "adversarial": "recipes.papers.adversarial",
@@ -54,7 +69,7 @@ MODULES: dict[str, str | None] = {
     "comm.elastic": "strategies.elastic.runtime.world",
     "data.routing": None,
     "exchange": "engine.channel",
-    "fragments": "what",
+    "fragments": "sync.what",
     "local": "corrections",
     **{f"local.{name}": f"corrections.{name}" for name in _CORRECTIONS.split()},
     "lowrank.peers": "lowrank.cola_sltrain",
@@ -83,12 +98,19 @@ MODULES: dict[str, str | None] = {
     "strategies.heads": "strategies.local_learning.attachment",
     "strategies.bilevel_module": "strategies.bilevel.module",
     "strategies.sequence": "strategies.sequence_parallel.strategy",
+    "ladder": "sync.ladder",
+    "layouts": "flat.layouts",
+    "transport": "sync.transport",
+    "_plan_checks": "sync.checks",
+    "elastic.plans": "sync.elastic_checks",
+    "strategies.elastic.runtime.plans": "sync.elastic_checks",
+    "strategies._private": "lightning._private",
 }
 """Modules that have moved; ``None``: it has only the names that :data:`NAMES` gives it."""
 
 ALIASES = {
     f"{earlier}.{module.name}": f"{present}.{module.name}"
-    for earlier, present in PACKAGES.items()
+    for earlier, present in (PACKAGES | INTERNAL_PACKAGES).items()
     for module in pkgutil.iter_modules([str(Path(__file__).parents[1].joinpath(*present.split(".")))])
 } | {**PACKAGES, **MODULES}
 """All earlier paths of modules."""
@@ -112,6 +134,9 @@ NAMES = [
     Name("worker_of", ("data", "data.module"), "data:replica_of"),
     Name("worker_sampler", ("data", "data.module"), "data:rank_sampler"),
     Name("Note", ("strategies.pipeline.runtime.links",), "pipeline.links:MessageInfo"),
+    Name("ExactResume", ("strategies.resume",), "checkpoints.resume:ExactResume"),
+    Name("SECRET", ("strategies.resume",), "checkpoints.resume:SECRET"),
+    Name("has_stages", ("strategies.resume",), "checkpoints._private_loops:has_stages"),
     Name("share_start", ("strategies.replica.start",), "strategies.base.start:share_start"),
     Name("make_engine", ("strategies.replica.start",), "strategies.base.driver:make_engine"),
     Name("Context", ("local", "local.base"), "_earlier.removed.corrections:Context", "corrections.Context"),

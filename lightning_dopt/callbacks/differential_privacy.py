@@ -9,6 +9,7 @@ from typing import Any
 from lightning_dopt._earlier import formats
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.callbacks.low_rank import LowRank
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.account import Account
 from lightning_dopt.privacy.budget import Budget
@@ -170,7 +171,7 @@ class DifferentialPrivacy(Callback):
 
     def state_dict(self) -> dict[str, Any]:
         """The budget, the position in the run, and the estimator's state; no secret."""
-        return {"format": formats.FORMAT, **self._account.state_dict(), **self._mechanism.state_dict()}
+        return {"format": FORMAT, **self._account.state_dict(), **self._mechanism.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue with the saved budget, and with new noise."""

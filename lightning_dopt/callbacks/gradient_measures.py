@@ -16,7 +16,7 @@ from lightning_dopt.compress import Compressor, Int4, Int8, LowRank, Sign, TopK
 from lightning_dopt.compress.base import Shape
 from lightning_dopt.compress.lowrank import singular_values
 from lightning_dopt.engine.distance import sketch
-from lightning_dopt.slots import real
+from lightning_dopt.flat.slots import real
 
 FLAT: dict[str, Compressor] = {"int8": Int8(), "int4": Int4(), "sign": Sign(), "top_k": TopK(0.01)}
 RANKS = (1, 2, 4, 8, 16, 32)

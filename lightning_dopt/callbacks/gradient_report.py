@@ -12,14 +12,13 @@ from torch.optim import SGD, Optimizer
 from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt.callbacks.gradient_advice import GradientFindings
 from lightning_dopt.callbacks.gradient_measures import BUCKETS, GradientMeasure
+from lightning_dopt.checkpoints._private_loops import accumulates
 from lightning_dopt.engine import Engine
-from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim.curvature import largest_curvature
-from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.elastic import ElasticStrategy
 from lightning_dopt.strategies.lockstep import check_one_loss
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.resume._private_loops import accumulates
 
 
 class GradientReport(Callback):

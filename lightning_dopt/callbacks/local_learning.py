@@ -10,12 +10,13 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.strategies import _private
+from lightning_dopt.checkpoints.format import stamp
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import (
     attached,
@@ -32,7 +33,6 @@ from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.pipeline.runtime import Replay
 from lightning_dopt.strategies.pipeline.runtime.replay import replaced_forward
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 NAME = "LocalLearning"
 KEY = "lightning_dopt_local_learning"

@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from lightning_dopt import lowrank
-from lightning_dopt._earlier.formats import FORMAT, migrated
+from lightning_dopt._earlier.formats import migrated
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm import plain
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient

@@ -12,14 +12,14 @@ from typing import Any
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.callbacks.run_state import engine_of
+from lightning_dopt.checkpoints import references, replica_files, tensors, whole_files
+from lightning_dopt.checkpoints.own_paths import OwnPaths
+from lightning_dopt.checkpoints.rank_files import mark_unfinished
+from lightning_dopt.checkpoints.rank_store import stamped
+from lightning_dopt.checkpoints.sharing import first_ranks
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.lightning import VERSION, LightningModule, ModelCheckpoint, Trainer
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.resume import references, replica_files, tensors, whole_files
-from lightning_dopt.strategies.resume.own_paths import OwnPaths
-from lightning_dopt.strategies.resume.rank_files import mark_unfinished
-from lightning_dopt.strategies.resume.rank_store import stamped
-from lightning_dopt.strategies.resume.sharing import first_ranks
 
 
 class RestartPoints(ModelCheckpoint):

@@ -17,7 +17,7 @@ from jsonargparse.typing import NonNegativeFloat, PositiveInt
 
 from lightning_dopt.cli import responders
 from lightning_dopt.cli.parsers import OneLine
-from lightning_dopt.strategies.export import adapters, causal_lm, export_checkpoint
+from lightning_dopt.export import adapters, causal_lm, export_checkpoint
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+(?<!\.ckpt)")
 

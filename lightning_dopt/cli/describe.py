@@ -16,8 +16,8 @@ from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.comm import Link
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import on_rung
-from lightning_dopt.ladder import RUNGS
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.sync.ladder import RUNGS
 
 
 def describe(arguments: Sequence[str]) -> str:

@@ -9,10 +9,10 @@ from jsonargparse import get_loader
 from torch import nn
 
 from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import yaml_text
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
-from lightning_dopt.strategies.export import export_checkpoint
-from lightning_dopt.strategies.sites.runtime.credentials import OPTIONS_HELP, parse_options
+from lightning_dopt.sites.credentials import OPTIONS_HELP, parse_options
 
 
 def export(words: Sequence[str]) -> str:

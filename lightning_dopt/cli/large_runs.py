@@ -8,15 +8,16 @@ from collections.abc import Sequence
 
 import torch
 
-from lightning_dopt import limits, topology
+from lightning_dopt import topology
 from lightning_dopt.cli.methods import Request
 from lightning_dopt.comm import Link
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
+from lightning_dopt.files import limits
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.transport import sums
+from lightning_dopt.sync.transport import sums
 
 QUICK = 2_500_000
 """Events up to which a run is followed step by step even if it has a closed form: about ten seconds."""
@@ -60,7 +61,7 @@ def formula_instead(
         peer: A plan that will be forecast for comparison.
 
     Raises:
-        ValueError: the run is beyond :mod:`lightning_dopt.limits`, or the plan does not suit the world size.
+        ValueError: the run is beyond :mod:`lightning_dopt.files.limits`, or the plan does not suit the world size.
     """
     plan, n, steps, shapes = asked.plan, asked.given.n, asked.given.steps, asked.model.shapes
     for sync in plan:

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from lightning_dopt import plans, strategies
 from lightning_dopt._utils.docstrings import papers, plain
 from lightning_dopt._utils.names import classes_of
-from lightning_dopt.apply import Apply, Merge
 from lightning_dopt.combine import Combine
 from lightning_dopt.compress import registry as codecs
 from lightning_dopt.corrections import Correction
 from lightning_dopt.outer import Outer
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.apply import Apply, Merge
+from lightning_dopt.sync.schedules import When
+from lightning_dopt.sync.what import What
 from lightning_dopt.topology import registry as topologies
-from lightning_dopt.what import What
 
 _KINDS: dict[str, type] = {
     "schedules (when)": When,

@@ -16,7 +16,7 @@ from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt.cli import listing, names
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.engine.forecast import Shapes, square_layers
-from lightning_dopt.limits import check_run
+from lightning_dopt.files.limits import check_run
 from lightning_dopt.plan import Plan
 from lightning_dopt_command import BadInputError
 

@@ -17,14 +17,14 @@ from lightning_dopt._earlier import configurations
 from lightning_dopt._utils import names as _names
 from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt._utils.part import Part
-from lightning_dopt.apply import Apply, Merge
 from lightning_dopt.cli.values import check_value
 from lightning_dopt.combine import Combine
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.lightning import StrategyRegistry
 from lightning_dopt.outer import Outer
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.apply import Apply, Merge
+from lightning_dopt.sync.schedules import When
 from lightning_dopt.topology.base import Topology
 from lightning_dopt_command import LIGHTNING, BadInputError
 

@@ -16,9 +16,9 @@ from lightning_dopt._utils.units import as_clock
 from lightning_dopt.callbacks import RestartPoints
 from lightning_dopt.callbacks.run_state import Traffic, last_step, rounds_of, seconds_allowed
 from lightning_dopt.callbacks.run_status import last_reading
+from lightning_dopt.checkpoints.rank_files import mark_unfinished
 from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
-from lightning_dopt.strategies.resume.rank_files import mark_unfinished
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, hosted
 from lightning_dopt_command import overview
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.report_page import Options, machines, page, runs
 from lightning_dopt.comm import Link
-from lightning_dopt.strategies.sites.runtime.places import without_invitation
+from lightning_dopt.sites.places import without_invitation
 from lightning_dopt_command import overview
 
 

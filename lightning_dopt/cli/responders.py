@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt.export import adapters, causal_lm
 from lightning_dopt.files import first_line
 from lightning_dopt.files.terminal import printable
-from lightning_dopt.strategies.export import adapters, causal_lm
 
 NEW = "/new"
 _LABELS_SHOWN = 5

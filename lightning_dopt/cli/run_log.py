@@ -11,7 +11,7 @@ from lightning_dopt.callbacks.comm_report import CommReport, log_facts
 from lightning_dopt.callbacks.run_state import ledger_of
 from lightning_dopt.cli.report_page.logs import TIME
 from lightning_dopt.lightning import Callback, LightningModule
-from lightning_dopt.strategies._private import writes_logs
+from lightning_dopt.lightning._private import writes_logs
 from lightning_dopt.strategies.base.losses import is_of_validation, loss_name, scalar
 
 _KEY = "lightning_dopt.run_log"

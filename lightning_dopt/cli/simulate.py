@@ -22,8 +22,8 @@ from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
 from lightning_dopt.engine.forecast.means import site_size
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.sync.what import Gradients
 from lightning_dopt.topology import Complete, Hierarchical
-from lightning_dopt.what import Gradients
 from lightning_dopt_command import BadInputError
 
 

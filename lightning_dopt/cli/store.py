@@ -10,7 +10,7 @@ from lightning_dopt import plans
 from lightning_dopt._utils.units import as_bytes, as_seconds, model_size
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies.sites.runtime.forecast import PRICES, Prices, StoreForecast, StoreLink, forecast_sites
+from lightning_dopt.sites.forecast import PRICES, Prices, StoreForecast, StoreLink, forecast_sites
 from lightning_dopt_command import BadInputError
 
 SERVICE_SECONDS = 0.03

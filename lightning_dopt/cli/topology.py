@@ -10,7 +10,7 @@ from lightning_dopt._utils.docstrings import plain
 from lightning_dopt.cli.methods import chosen, grouped
 from lightning_dopt.cli.parsers import OneLine, count, one_line
 from lightning_dopt.cli.weights import FORMS, weights
-from lightning_dopt.limits import SPECTRUM_RANKS
+from lightning_dopt.files.limits import SPECTRUM_RANKS
 from lightning_dopt.topology import FromFile, NodeRule, Topology
 from lightning_dopt.topology.registry import classes
 from lightning_dopt_command import BadInputError

@@ -15,6 +15,8 @@ from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.run_status import RunStatus
+from lightning_dopt.checkpoints.rank_files import HasStore
+from lightning_dopt.checkpoints.whole_files import WholeFiles
 from lightning_dopt.cli import experiment, names, trackers
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, without_hints
@@ -36,8 +38,6 @@ from lightning_dopt.lightning import (
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
-from lightning_dopt.strategies.resume.rank_files import HasStore
-from lightning_dopt.strategies.resume.whole_files import WholeFiles
 from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import BadInputError, recipe_imports, recipes
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.cli.report_page import Run, machines, page, runs
-from lightning_dopt.strategies.sites.runtime import places
-from lightning_dopt.strategies.sites.runtime.credentials import OPTIONS_HELP, parse_options
+from lightning_dopt.sites import places
+from lightning_dopt.sites.credentials import OPTIONS_HELP, parse_options
 from lightning_dopt_command import BadInputError, overview, sites
 
 if TYPE_CHECKING:

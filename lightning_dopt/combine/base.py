@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.part import Part
-from lightning_dopt.apply import Apply
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.outer import Outer
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.apply import Apply
+from lightning_dopt.sync.schedules import When
+from lightning_dopt.sync.what import What
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.what import What
 
 
 class SyncLike(Protocol):

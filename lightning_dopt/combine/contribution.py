@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice, check_float
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine.base import Combine, Decode, SyncLike, Wire
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress._wire import DEVICE_TILE, TILE
+from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.topology.base import Topology
 
 Errors = Literal["none", "plus", "times"]

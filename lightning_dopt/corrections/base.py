@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt._utils.part import Part
 from lightning_dopt.combine.base import SyncLike
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context
-from lightning_dopt.slots import Field, Lane, real
+from lightning_dopt.flat.slots import Field, Lane, real
 
 
 class BoundControlVariate(BoundCorrection):

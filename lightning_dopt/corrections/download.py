@@ -10,7 +10,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class Download(Correction):

@@ -11,7 +11,7 @@ from lightning_dopt._earlier.options import of_exact
 from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundDisplacement
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.spectrum import lambda_min
 from lightning_dopt.topology.weights import Lazy

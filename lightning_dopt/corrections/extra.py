@@ -10,8 +10,8 @@ from lightning_dopt._earlier.options import of_exact
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundDisplacement
 from lightning_dopt.corrections.exact_diffusion import check_reversible, single_value_sync
-from lightning_dopt.schedules import Every
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology.spectrum import lambda_min
 
 

@@ -11,7 +11,7 @@ from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class Extragradient(Correction):

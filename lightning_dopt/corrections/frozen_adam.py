@@ -18,7 +18,7 @@ from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.compress._wire import TILE
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.slots import Lane, real
+from lightning_dopt.flat.slots import Lane, real
 
 _LONG_AGO = 2.0**24
 """A step count of Adam at which its bias corrections are 1."""

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.topology.base import Topology
 
 Form = Literal["atc", "semi"]

@@ -12,7 +12,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.random import key
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import index
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class Langevin(Correction):

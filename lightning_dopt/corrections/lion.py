@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.random import key
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class LionMomentum(Correction):

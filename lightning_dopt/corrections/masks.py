@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
-from lightning_dopt.apply import Blocking
 from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, index, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.apply import Blocking
 
 _STEPS_CHECKED = 4096  # number of steps of a schedule that are checked
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
-from lightning_dopt.slots import Lane
-from lightning_dopt.what import matches
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.what import matches
 
 Scale = Literal["adamw", "spectral"]
 

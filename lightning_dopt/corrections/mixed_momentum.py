@@ -7,7 +7,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class MixedMomentum(Correction):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.compress import Identity
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundControlVariate, index
-from lightning_dopt.schedules import Bernoulli, Every
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.schedules import Bernoulli, Every
 
 
 class ProxSkip(Correction):

@@ -12,7 +12,7 @@ from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class Proximal(Correction):

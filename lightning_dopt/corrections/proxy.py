@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.two_gradients import check_first, check_reference, publish_gradients
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class ProxyGradient(Correction):

@@ -13,8 +13,8 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import index, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.rounds import optimizer_state
-from lightning_dopt.schedules import Every
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.schedules import Every
 
 _ADVICE = "QuasiGlobalMomentum: rebuilds the momentum of SGD; use SGD(momentum=...), or GradientTracking() with Adam"
 

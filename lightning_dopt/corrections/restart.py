@@ -6,7 +6,7 @@ from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.rounds import MOMENTS, optimizer_state
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class Restart(Correction):

@@ -14,7 +14,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class RobustADMM(Correction):

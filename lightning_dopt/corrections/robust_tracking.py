@@ -10,8 +10,8 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.gradient_tracking import check_sums
-from lightning_dopt.schedules import Every
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.schedules import Every
 
 
 class RobustTracking(Correction):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.corrections.base import BoundCorrection, Context, PlanLike
 from lightning_dopt.corrections.control_variate import index
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.apply import Blocking
 
 MOMENTS = ("momentum_buffer", "exp_avg", "exp_avg_sq", "exp_inf", "square_avg", "grad_avg", "acc_delta", "sum", "step")
 """Optimizer states in ``torch.optim`` that depend on earlier gradients; ``step`` is the counter of the bias correction."""

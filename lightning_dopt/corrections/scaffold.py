@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
-from lightning_dopt.apply import Blocking
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.rounds import check_no_moments
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
+from lightning_dopt.sync.apply import Blocking
 
 _ADVICE = "Scaffold: computes gradients from changes of the weights; use SGD without momentum, or plans.scaffold(option='mean')"
 

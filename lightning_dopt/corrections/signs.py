@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class SignStep(Correction):

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.slots import Field, Lane
+from lightning_dopt.flat.slots import Field, Lane
 
 Method = Literal["svd", "newton_schulz"]
 

@@ -12,7 +12,7 @@ from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
-from lightning_dopt.slots import Lane, real
+from lightning_dopt.flat.slots import Lane, real
 
 
 def check_first(correction: Correction, plan: PlanLike) -> None:

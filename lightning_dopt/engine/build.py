@@ -19,9 +19,9 @@ from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.ladder import codec_of, rotating_codec
+from lightning_dopt.flat.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
+from lightning_dopt.sync.ladder import codec_of, rotating_codec
 from lightning_dopt.topology import Complete, Sites
 from lightning_dopt.topology.weights import RowNormalised
 

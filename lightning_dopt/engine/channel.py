@@ -21,9 +21,9 @@ from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.engine.transfers import Transfers
 from lightning_dopt.engine.weighted import absorbed, weighted, weighted_in_place
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.slots import Lane
-from lightning_dopt.transport import TwoPhase, Way, busiest, choose, is_plain, sums
+from lightning_dopt.sync.transport import TwoPhase, Way, busiest, choose, is_plain, sums
 
 
 class Channel:
@@ -104,7 +104,7 @@ class Channel:
             legs.state.update(legs.relay.state(like))  # other transports need none
 
     def _chosen(self) -> tuple[Way, str]:
-        """How messages travel, and why; see :func:`~lightning_dopt.transport.choose`."""
+        """How messages travel, and why; see :func:`~lightning_dopt.sync.transport.choose`."""
         sync, n = self.sync, self.world.size
         if self.linked or not sync.topology.is_mean(n):
             return "neighbors", "the topology is sparse, or links may fail"

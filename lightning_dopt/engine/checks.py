@@ -12,7 +12,7 @@ from lightning_dopt.comm.checksum import digest
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.engine.nonfinite import is_finite
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 class ParameterChecks:

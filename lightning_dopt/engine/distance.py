@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.random import key
 from lightning_dopt.comm.world import Comm, World
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 BUCKETS = 256
 """Numbers in a sketch; the relative error of a squared distance is about ``sqrt(2 / BUCKETS)``."""

@@ -16,8 +16,8 @@ from lightning_dopt.combine import Mixing
 from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.engine.storage import parts
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.flat.slots import FlatTensors, Lane
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatTensors, Lane
 
 EVERY = 100
 """Steps between two comparisons of parameters that syncs of gradients keep equal."""

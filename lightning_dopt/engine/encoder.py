@@ -13,7 +13,7 @@ from lightning_dopt.compress.allocation import RankAllocation, allocation_of
 from lightning_dopt.compress.base import Codec, Share
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 _SURVEY = 1 << 20
 """Sets the seeds of measured errors apart from those of messages."""

@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._earlier.defaults import suits_large_models
-from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._precision import full_precision
@@ -40,11 +40,11 @@ from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
 
 _FAR = 100_000
 """Steps to look ahead for a sync."""

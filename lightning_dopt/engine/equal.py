@@ -12,7 +12,7 @@ from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
-from lightning_dopt.slots import distinct
+from lightning_dopt.flat.slots import distinct
 
 
 def digests(tensors: Iterable[Tensor]) -> list[int]:

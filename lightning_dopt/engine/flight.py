@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.side_stream import SideStream
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 _SMALL = 2**22
 """Bytes of buffers that are kept between rounds that are far apart."""

@@ -14,7 +14,7 @@ from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.engine.alarm import Alarm
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.slots import Field, FlatGradients
+from lightning_dopt.flat.slots import Field, FlatGradients
 
 
 class GradientRunner:

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine.channel import Channel
@@ -16,10 +15,11 @@ from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
-from lightning_dopt.slots import Lane
-from lightning_dopt.transport import is_plain
+from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.transport import is_plain
 
 
 class LaneRunner:

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
-from lightning_dopt._plan_checks import check_partial
-from lightning_dopt.apply import Blocking
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.checks import check_partial
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Complete
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_dopt.slots import distinct, real
+from lightning_dopt.flat.slots import distinct, real
 
 WHOLE = 1024
 """Tensors up to this number of elements are in the sample whole."""

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.apply import Delay
 from lightning_dopt.comm.travel import Travel
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.side_stream import functions_of
-from lightning_dopt.ladder import FRAGMENTS, Ladder, Rung, Sample, codec_of
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Delay
+from lightning_dopt.sync.ladder import FRAGMENTS, Ladder, Rung, Sample, codec_of
+from lightning_dopt.sync.schedules import Every
 
 LABEL = "fit_link"
 """Name of the shared times in the ledger."""

@@ -11,7 +11,7 @@ from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.side_stream import functions_of
-from lightning_dopt.slots import FlatBuffers, Lane, buckets, real
+from lightning_dopt.flat.slots import FlatBuffers, Lane, buckets, real
 
 PART_BYTES = 2**24
 """Bytes that one collective of a mean sends. A timeout counts from its start, however well it progresses."""

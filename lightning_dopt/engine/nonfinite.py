@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from lightning_dopt.slots import real
+from lightning_dopt.flat.slots import real
 
 FINITE = torch.zeros((), dtype=torch.bool, device="cpu")
 """The flag of a bucket that is finite, in the memory of the host."""

@@ -12,8 +12,8 @@ from torch.optim.sgd import sgd
 
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.storage import PART, Storage, parts
+from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.outer import Outer
-from lightning_dopt.slots import Field, Lane
 
 _MOMENTUM = "momentum_buffer"
 _SGD_OPTIONS = ("lr", "momentum", "dampening", "nesterov", "weight_decay", "maximize")

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from lightning_dopt.slots import Field, FlatGradients, Lane
+from lightning_dopt.flat.slots import Field, FlatGradients, Lane
 
 
 class Packed:

@@ -14,8 +14,8 @@ from lightning_dopt.engine.by_neighbor import NeighborChannel, needs_copies
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.sites import SiteChannel, in_two_levels, over_all, share_of
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.slots import Lane
 from lightning_dopt.topology import Sites
 
 

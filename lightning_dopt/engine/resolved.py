@@ -17,7 +17,7 @@ from lightning_dopt.engine.phased import PhasedChannel
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan
-from lightning_dopt.transport import Transport, Way, busiest, choose, sums
+from lightning_dopt.sync.transport import Transport, Way, busiest, choose, sums
 
 
 def resolved(runners: Sequence[SyncRunner]) -> list[list[dict[str, Any]]]:

@@ -9,7 +9,7 @@ from lightning_dopt.engine.drift import Drift
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.slots import FlatBuffers
+from lightning_dopt.flat.slots import FlatBuffers
 
 
 class Rounds:

@@ -18,9 +18,9 @@ from lightning_dopt.compress.quantize import Blockwise
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.mean import PART_BYTES
 from lightning_dopt.engine.phased import make_channel
-from lightning_dopt.ladder import FRAGMENTS
+from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.slots import Field, Lane
+from lightning_dopt.sync.ladder import FRAGMENTS
 
 if TYPE_CHECKING:
     from lightning_dopt.engine.engine import Engine

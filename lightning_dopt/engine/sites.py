@@ -13,10 +13,10 @@ from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.flight import Buffers
 from lightning_dopt.engine.storage import Storage
+from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.slots import Field, Lane
+from lightning_dopt.sync.transport import is_plain
 from lightning_dopt.topology import Complete, Sites
-from lightning_dopt.transport import is_plain
 
 
 def over_all(sync: Sync) -> Sync:

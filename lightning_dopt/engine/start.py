@@ -10,8 +10,8 @@ from torch import Tensor
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.flat.slots import real
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import real
 
 LABEL = "start"
 

@@ -8,6 +8,7 @@ from typing import Any
 from lightning_dopt._earlier import defaults, formats
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.identity import difference, parsed
+from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import resolved
@@ -90,7 +91,7 @@ class EngineState:
         """
         _later.flush()
         return {
-            **formats.stamp(plan=self.plan),
+            **stamp(plan=self.plan),
             "defaults": self._defaults,
             "began": self.began,
             "resolved": resolved.resolved(self.all_runners),
@@ -126,7 +127,7 @@ class EngineState:
 
     def load_schedules(self, state: dict[str, Any]) -> None:
         """Continue the schedules of :meth:`schedules`, with anchors taken from the parameters as they are now."""
-        version = state.get("defaults", formats.FORMAT)
+        version = state.get("defaults", FORMAT)
         plan = defaults.of_format(version, self._given)
         if "rung" in state:
             plan = defaults.adapting(plan)
@@ -196,7 +197,7 @@ class EngineState:
         return None
 
     def _continue_with(self, plan: Plan, version: int) -> None:
-        self._defaults = formats.FORMAT if plan is self._given else version
+        self._defaults = FORMAT if plan is self._given else version
         if (plan is self._given) == (self.plan is self._given):
             return
         if plan is not self._given and self.world.rank == 0 and _algorithm(plan) != _algorithm(self._given):

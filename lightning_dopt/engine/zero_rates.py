@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from torch import Tensor
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.spreading import may_spread
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.sync.apply import Blocking
 
 
 class ZeroRates:

@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from lightning_dopt import limits
+from lightning_dopt.files import limits
 from lightning_dopt.files.text import File, FileError, first_line, read_text
 
 _SafeLoader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -57,7 +57,7 @@ def yaml_text(file: File) -> str:
 
 
 def check_yaml(text: str, name: str) -> None:
-    """Check YAML against :mod:`lightning_dopt.limits` and for repeated keys, without expanding its aliases.
+    """Check YAML against :mod:`lightning_dopt.files.limits` and for repeated keys, without expanding its aliases.
 
     Args:
         text: The YAML.

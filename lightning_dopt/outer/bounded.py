@@ -30,7 +30,7 @@ from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.optimizers import Nesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Message, Sender
-from lightning_dopt.what import matches
+from lightning_dopt.sync.what import matches
 
 
 @dataclass(eq=False, repr=False)

@@ -6,7 +6,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.outer import GossipMomentum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Complete, Groups, Switch
 from lightning_dopt.topology.base import Topology
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.compress import TopK
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import Difference
 from lightning_dopt.corrections import GradientTracking
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
+from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.topology import Ring
 from lightning_dopt.topology.base import Topology
 

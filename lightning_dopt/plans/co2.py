@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
-from lightning_dopt.apply import OneRound
 from lightning_dopt.outer import LateMomentum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import OneRound
+from lightning_dopt.sync.schedules import Every
 
 
 @method_options

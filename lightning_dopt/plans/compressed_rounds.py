@@ -11,7 +11,7 @@ from lightning_dopt.outer import SGD
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.federated import client_topology
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 
 _SHAPE = (1 << 20,)
 

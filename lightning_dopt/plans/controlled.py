@@ -10,7 +10,7 @@ from lightning_dopt.corrections import SAM, Ascend, ConsensusADMM, DualProximal,
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.federated import client_topology
-from lightning_dopt.schedules import Bernoulli, Every
+from lightning_dopt.sync.schedules import Bernoulli, Every
 from lightning_dopt.topology import Sample
 
 

@@ -7,8 +7,8 @@ from lightning_dopt.corrections import CoordinateClip
 from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
-from lightning_dopt.what import OptimizerState
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import OptimizerState
 
 
 @method_options

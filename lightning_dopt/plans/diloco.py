@@ -7,7 +7,7 @@ from lightning_dopt.compress.memory import Difference
 from lightning_dopt.outer import SGD
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Complete, Hierarchical, Sites
 from lightning_dopt.topology.base import Topology
 

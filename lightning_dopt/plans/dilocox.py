@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
-from lightning_dopt.apply import OneRound
 from lightning_dopt.compress import Factors, Int4, KeepEnergy, LowRank, MeanRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
-from lightning_dopt.schedules import ByBytes, ByRank, Every, When
+from lightning_dopt.sync.apply import OneRound
+from lightning_dopt.sync.schedules import ByBytes, ByRank, Every, When
 
 
 @method_options
@@ -39,7 +39,7 @@ def dilocox(
 
     With ``rule="paper"`` all matrices have one rank ``r``: the mean of the ranks of the last ``window`` averaged messages. Rounds
     then have ``sync_every (rank - r) / rank`` steps. See :class:`~lightning_dopt.compress.MeanRank` and
-    :class:`~lightning_dopt.schedules.ByRank`. ``rule="energy"`` is ours: every ``window`` rounds, each matrix gets the smallest
+    :class:`~lightning_dopt.sync.schedules.ByRank`. ``rule="energy"`` is ours: every ``window`` rounds, each matrix gets the smallest
     rank that keeps the fraction ``keep`` of its energy, and ranks never grow.
 
     The paper also uses pipeline parallelism: ``PipelineStrategy(pipeline_size=2, plan=plans.dilocox())`` combines both. The

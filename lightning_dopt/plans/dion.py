@@ -8,7 +8,7 @@ from lightning_dopt.corrections import ClipLocal, MatrixStep
 from lightning_dopt.corrections.matrix_step import Scale
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.what import Gradients
+from lightning_dopt.sync.what import Gradients
 
 _ALWAYS = 1e-9
 """Smallest ratio of compression: every matrix is sent as factors, since its step is made of them."""

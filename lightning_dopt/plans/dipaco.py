@@ -9,9 +9,9 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import Parameters
 from lightning_dopt.topology import Complete, Groups
-from lightning_dopt.what import Parameters
 
 
 @method_options

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from lightning_dopt.apply import OneRound
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import fragmented, outer_optimizer
+from lightning_dopt.sync.apply import OneRound
+from lightning_dopt.sync.what import Pattern
 from lightning_dopt.topology import Complete
-from lightning_dopt.what import Pattern
 
 
 @method_options

@@ -9,7 +9,7 @@ from lightning_dopt.corrections import Restart
 from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 
 
 @method_options

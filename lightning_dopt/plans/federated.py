@@ -13,10 +13,10 @@ from lightning_dopt.outer import Outer
 from lightning_dopt.outer.adaptive import FedAdagrad, FedAdam, FedYogi
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import Parameters
 from lightning_dopt.topology import Complete, Sample
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.what import Parameters
 
 
 def client_topology(owner: str, fraction: float, counts: list[int] | None, seed: int) -> Topology:

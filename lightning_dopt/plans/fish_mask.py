@@ -7,7 +7,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import FisherMask
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import After, Either, Every, Until
+from lightning_dopt.sync.schedules import After, Either, Every, Until
 
 
 @method_options

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_int
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
@@ -20,7 +19,8 @@ from lightning_dopt.corrections import (
 )
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Lazy, OnePeerExponential, Ring
 from lightning_dopt.topology.base import Topology
 

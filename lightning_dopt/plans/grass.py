@@ -5,7 +5,7 @@ from __future__ import annotations
 from lightning_dopt.compress import GrassRows
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.what import Gradients
+from lightning_dopt.sync.what import Gradients
 
 
 @method_options

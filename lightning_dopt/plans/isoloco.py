@@ -8,7 +8,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.outer import Isotropic
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 
 
 @method_options

@@ -2,7 +2,7 @@
 
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import AtEnd
+from lightning_dopt.sync.schedules import AtEnd
 
 
 @method_options

@@ -9,7 +9,7 @@ from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.corrections import Ascend, Extragradient
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Bernoulli, Either, Every, Until
+from lightning_dopt.sync.schedules import Bernoulli, Either, Every, Until
 
 
 @method_options

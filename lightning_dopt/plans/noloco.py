@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
-from lightning_dopt.apply import Blocking, Delay
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.outer import GossipMomentum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.gossip import codec_for_values
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Blocking, Delay
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import Fragment, Pattern
 from lightning_dopt.topology import RandomGroups, RandomPairs
-from lightning_dopt.what import Fragment, Pattern
 
 
 @method_options

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import QSR, AtEnd
+from lightning_dopt.sync.schedules import QSR, AtEnd
 
 
 @method_options

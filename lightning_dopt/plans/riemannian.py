@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.corrections import ConjugateGradient, GradientTracking, Stiefel
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
+from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.what import Tracker
 from lightning_dopt.topology import Ring
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.what import Tracker
 
 
 @method_options

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine import Damped
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
@@ -10,6 +9,7 @@ from lightning_dopt.compress.memory import Direct
 from lightning_dopt.corrections import RobustTracking, VarianceReduction
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
+from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.topology import Ring
 from lightning_dopt.topology.base import Topology
 

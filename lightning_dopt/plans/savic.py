@@ -7,7 +7,7 @@ from typing import Literal
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 
 
 @method_options

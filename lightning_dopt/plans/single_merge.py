@@ -5,7 +5,7 @@ from __future__ import annotations
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import After, AtEnd, Every, Until
+from lightning_dopt.sync.schedules import After, AtEnd, Every, Until
 from lightning_dopt.topology import RandomPairs
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.thinned import Thinned

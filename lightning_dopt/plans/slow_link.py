@@ -7,16 +7,16 @@ from typing import Any
 
 from lightning_dopt._earlier.options import of_slow_link
 from lightning_dopt._utils.checks import check_int
-from lightning_dopt.apply import Blocking, Delay, Lerp, Merge, Rebase
 from lightning_dopt.compress.base import Codec
-from lightning_dopt.ladder import BITS, codec_of
 from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Blocking, Delay, Lerp, Merge, Rebase
+from lightning_dopt.sync.ladder import BITS, codec_of
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import Fragment
 from lightning_dopt.topology import Complete, Hierarchical, Sites
-from lightning_dopt.what import Fragment
 
 
 class Rounds(IntEnum):
@@ -49,7 +49,7 @@ def slow_link(
     bits, and training continues while it travels. :class:`~lightning_dopt.outer.BoundedNesterov` moves the anchor along the mean.
     Each rank keeps the progress that it has made meanwhile.
 
-    Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.ladder`). Any of ``sync_every``,
+    Without options, rounds and bits follow the measured link (:mod:`lightning_dopt.sync.ladder`). Any of ``sync_every``,
     ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them: the run then does not depend on times.
 
     The defaults are our best advice, and may improve. With ``outer_lr`` or ``outer_momentum`` (0.7 and 0.5 unless given) the

@@ -6,7 +6,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.outer import HeavyBall
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import After, Every, Until
+from lightning_dopt.sync.schedules import After, Every, Until
 
 
 @method_options

@@ -12,7 +12,7 @@ from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.outer import SGD
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 
 
 @method_options

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
-from lightning_dopt.apply import Apply, Blocking, Delay, Lerp, Replace
 from lightning_dopt.compress import E3M0
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
 from lightning_dopt.outer import SGD, Outer
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.apply import Apply, Blocking, Delay, Lerp, Replace
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.transport import Transport
+from lightning_dopt.sync.what import Fragment, Pattern
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.transport import Transport
-from lightning_dopt.what import Fragment, Pattern
 
 
 @method_options

@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
+from lightning_dopt.checkpoints.own_paths import OwnPaths
+from lightning_dopt.checkpoints.rank_files import HasStore
 from lightning_dopt.lightning import Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.budget import Budget, SharedHistory
 from lightning_dopt.privacy.journal import FOLDER, Journal
 from lightning_dopt.strategies import ReplicaStrategy
-from lightning_dopt.strategies.resume.own_paths import OwnPaths
-from lightning_dopt.strategies.resume.rank_files import HasStore
 
 State = dict[str, Any]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from lightning_dopt.strategies.resume import whole_files
+from lightning_dopt.checkpoints import whole_files
 
 FOLDER = "privacy_budget"
 

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import torch
 
+from lightning_dopt.checkpoints._private_loops import accumulates, training_loaders
+from lightning_dopt.checkpoints.resume import SECRET
 from lightning_dopt.lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.account import Account, largest, steps_left
 from lightning_dopt.privacy.diff2 import Diff2, Recursion
 from lightning_dopt.privacy.per_sample import Named, PerSample, tensors_of
 from lightning_dopt.privacy.sampling import Sampling
 from lightning_dopt.strategies import ReplicaStrategy
-from lightning_dopt.strategies.resume import SECRET
-from lightning_dopt.strategies.resume._private_loops import accumulates, training_loaders
 
 State = dict[str, Any]
 

@@ -13,9 +13,9 @@ from torch.func import functional_call, grad, vmap
 from torchmetrics import Metric
 
 from lightning_dopt._utils.tensors import leaves, map_tensors, wide
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.privacy._private import uncompiled_step
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 Named = dict[str, Tensor]
 

@@ -8,11 +8,10 @@ from typing import Any, Literal
 from lightning_dopt import plans
 from lightning_dopt.comm import ProcessGroupWorld, groups
 from lightning_dopt.compress.base import Codec
-from lightning_dopt.lightning import TrainerFn, rank_zero_info
+from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans.slow_link import Rounds
-from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites import SiteStrategy, hosted

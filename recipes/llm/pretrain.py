@@ -12,12 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.cli.parsers import count
 from lightning_dopt.data import replica_of
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy, export
-from lightning_dopt.strategies.resume.rank_files import RankFiles
+from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 from lightning_dopt.tools import check_float, check_int
 
 from ..sites import InputError

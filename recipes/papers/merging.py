@@ -37,7 +37,7 @@ from torch.nn import functional
 
 from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt.data import dirichlet
-from lightning_dopt.simulate import Replica
+from lightning_dopt.engine.simulate import Replica
 
 from ..options import Options
 from ..vision.files import digits

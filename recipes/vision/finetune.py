@@ -17,8 +17,8 @@ from torch.nn import functional
 from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy
 
+from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies.export import KEY
 from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ..length import WholeRun

@@ -19,9 +19,9 @@ from lightning_dopt.callbacks import CommHealth
 from lightning_dopt.callbacks.health_report import metrics, table
 from lightning_dopt.callbacks.stragglers import Lasting, Slow, slow_links, slow_ranks
 from lightning_dopt.comm.waits import Waiting
+from lightning_dopt.processes.hangs import Hangs, describe
+from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import strategy as base
-from lightning_dopt.strategies.processes.hangs import Hangs, describe
-from lightning_dopt.strategies.processes.watch import Watch
 from lightning_dopt.strategies.replica.batch_times import Times
 from lightning_dopt.topology import FromAdjacency
 from tests.support.clock import VirtualTime, real_time
@@ -156,7 +156,7 @@ def test_who_is_waited_for() -> None:
 
 def test_a_hang_is_printed_once(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     clock = VirtualTime()
-    monkeypatch.setattr("lightning_dopt.strategies.processes.hangs.time", clock)
+    monkeypatch.setattr("lightning_dopt.processes.hangs.time", clock)
     store = dist.HashStore()
     places: dict[int, Waiting | None] = {0: Waiting(3, "barrier"), 1: Waiting(3, "barrier"), 2: None}
     hangs = [Hangs(Watch(store, rank, 3), partial(places.get, rank), 0.2) for rank in places]

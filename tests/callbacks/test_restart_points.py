@@ -16,7 +16,7 @@ from torch import nn
 
 from lightning_dopt import Delay, Every, Int8, Plan, ReplicaStrategy, Ring, Sync, outer, plans
 from lightning_dopt.callbacks import RestartPoints
-from lightning_dopt.strategies.processes import failure
+from lightning_dopt.processes import failure
 from lightning_dopt.topology import Lazy
 from tests.support import forked
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer

@@ -41,7 +41,6 @@ from lightning_dopt import (
     plans,
 )
 from lightning_dopt._utils.names import classes_of
-from lightning_dopt.apply import Apply, Merge
 from lightning_dopt.cli import listing
 from lightning_dopt.cli.parsers import count
 from lightning_dopt.combine import Combine
@@ -49,7 +48,8 @@ from lightning_dopt.compress import registry as codecs
 from lightning_dopt.corrections import Correction
 from lightning_dopt.engine.forecast import forecast, square_layers
 from lightning_dopt.outer import FromOptimizer, Outer
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.apply import Apply, Merge
+from lightning_dopt.sync.schedules import When
 from lightning_dopt.topology import registry as topologies
 
 ROOT = Path(__file__).resolve().parents[2]

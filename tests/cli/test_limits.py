@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lightning_dopt import cli, limits
+from lightning_dopt import cli
 from lightning_dopt.cli import large_runs
-from lightning_dopt.files import read_yaml
+from lightning_dopt.files import limits, read_yaml
 from tests.support.saved import write
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the size of the process from /proc")

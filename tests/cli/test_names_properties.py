@@ -13,7 +13,7 @@ from lightning_dopt._utils.part import Part
 from lightning_dopt.cli.names import spelled_out
 from lightning_dopt.compress import Codec, Compose, Phases
 from lightning_dopt.compress import registry as codecs
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.schedules import When
 from lightning_dopt.topology import Topology
 from lightning_dopt.topology import registry as topologies
 from lightning_dopt_command import BadInputError

@@ -24,7 +24,7 @@ from lightning_dopt import cli
 from lightning_dopt.callbacks import Progress, progress
 from lightning_dopt.cli import training
 from lightning_dopt.cli.report_page import runs
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.forked import Forked, run
 from tests.support.trainer_tools import trainer
 

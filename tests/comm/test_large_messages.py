@@ -9,7 +9,7 @@ from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import Engine, ErrorFeedback, Int8, Plan, Sync, TopK, plans
 from lightning_dopt.comm import process_group
 from lightning_dopt.engine.flight import Buffers
-from lightning_dopt.slots import Field, Lane
+from lightning_dopt.flat.slots import Field, Lane
 
 LENGTH = 2**20 + 5
 

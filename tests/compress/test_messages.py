@@ -23,7 +23,7 @@ from lightning_dopt.compress import (
     TopK,
 )
 from lightning_dopt.compress.base import Codec, Compressor
-from lightning_dopt.schedules import Every
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Ring
 
 MEMORIES: dict[str, Callable[[Compressor], Codec]] = {

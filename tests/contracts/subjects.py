@@ -220,7 +220,7 @@ def lighthouse(folder):
 
 
 def new_store(folder):
-    """A store for each fit: a site that finds its run ended trains no more. tests/strategies/sites has runs of several sites."""
+    """A store for each fit: a site that finds its run ended trains no more. tests/sites has runs of several sites."""
     return nullcontext({"url": f"{folder}.{uuid.uuid4().hex}"})
 
 

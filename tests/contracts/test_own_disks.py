@@ -19,7 +19,7 @@ from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import RestartPoints
-from lightning_dopt.strategies.resume.whole_files import WholeFiles
+from lightning_dopt.checkpoints.whole_files import WholeFiles
 from tests.contracts.subjects import with_attention, with_experts
 from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, sgd, trainer

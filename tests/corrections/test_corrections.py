@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import Every, Plan, Simulation, Sync, outer, plans
-from lightning_dopt.apply import Blocking
 from lightning_dopt.combine import Damped, PushSum, Repeated
 from lightning_dopt.corrections import (
     SAM,
@@ -21,6 +20,7 @@ from lightning_dopt.corrections import (
     Prox,
     QuasiGlobalMomentum,
 )
+from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.topology import (
     Chain,
     Complete,

@@ -29,7 +29,7 @@ from lightning_dopt.comm.simulated import lockstep
 from lightning_dopt.corrections import ConjugateGradient, ExactDiffusion, GradientTracking, Stiefel
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.corrections.stiefel import polar, tangent
-from lightning_dopt.what import Tracker
+from lightning_dopt.sync.what import Tracker
 
 N, D, R = 8, 10, 3
 EYE = torch.eye(R, dtype=torch.float64)

@@ -4,10 +4,11 @@ import pytest
 import torch
 
 import lightning_dopt as dopt
-from lightning_dopt import ladder, plans
+from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine import host_memory as memory
 from lightning_dopt.engine import mean, placement, shared_model
+from lightning_dopt.sync import ladder
 
 BILLION = {str(k): torch.empty(250_000_000, dtype=torch.bfloat16, device="meta") for k in range(4)}
 ONE_BIT = plans.slow_link(8, bits=1)

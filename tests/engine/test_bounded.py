@@ -10,11 +10,11 @@ from lightning_dopt._earlier.defaults import of_format
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.engine import engine
-from lightning_dopt.ladder import codec_of, rotating_codec
 from lightning_dopt.optim import Combined
 from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, bounded, roles_of
 from lightning_dopt.outer.inner import inner_kind
 from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.sync.ladder import codec_of, rotating_codec
 
 TARGETS = torch.randn(9, 4, 12, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 

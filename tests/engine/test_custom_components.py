@@ -7,10 +7,10 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import Delay, Every, OnePeerExponential, OneRound, Plan, Simulation, Sync
-from lightning_dopt.apply import Apply, Replace
 from lightning_dopt.compress import Difference, Memory, TopK
 from lightning_dopt.outer import SGD, Outer
-from lightning_dopt.schedules import When
+from lightning_dopt.sync.apply import Apply, Replace
+from lightning_dopt.sync.schedules import When
 
 N = 4
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from lightning_dopt import After, Drifted, Every, Plan, Ring, Sync, Until
-from lightning_dopt.apply import Blocking
 from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.comm.simulated import lockstep
 from lightning_dopt.engine.distance import sketched_distance
-from lightning_dopt.slots import FlatTensors
+from lightning_dopt.flat.slots import FlatTensors
+from lightning_dopt.sync.apply import Blocking
 from tests.support.problems import p2
 
 

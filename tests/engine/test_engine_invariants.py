@@ -43,7 +43,7 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Budget, Compressor
 from lightning_dopt.compress.memory import as_compressor
-from lightning_dopt.what import OptimizerState
+from lightning_dopt.sync.what import OptimizerState
 from tests.support.full import FULL
 from tests.support.inside import anchor_of, first_lane, gradient_memory
 from tests.support.problems import Quadratics, adam, momentum_sgd, mosaic, mosaic_backward, mosaic_simulation, sgd

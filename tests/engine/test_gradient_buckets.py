@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from lightning_dopt import ErrorFeedback, Gradients, Int8, LowRank, Plan, ProcessGroupWorld, Sync, TopK, plans
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
-from lightning_dopt.slots import FlatTensors, buckets
+from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.topology import Ring
 
 Ranks = Callable[..., list[Any]]

@@ -14,8 +14,8 @@ from torch import nn
 import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
 from lightning_dopt import plans
-from lightning_dopt.layouts import overlapping, pinned_parameters
-from lightning_dopt.slots import FlatTensors
+from lightning_dopt.flat.layouts import overlapping, pinned_parameters
+from lightning_dopt.flat.slots import FlatTensors
 from tests.contracts.test_devices import accepted, plan_of, world_size
 from tests.plans.test_plans import MADE
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer

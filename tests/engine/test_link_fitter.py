@@ -14,8 +14,8 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.forecast.closed_form import closed_form, settled
 from lightning_dopt.engine.lane_runner import LaneRunner
-from lightning_dopt.ladder import RUNGS, Ladder, Rung, Sample, codec_of, excess
 from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.sync.ladder import RUNGS, Ladder, Rung, Sample, codec_of, excess
 
 SHAPES = {f"layer.{k}.weight": (32, 32) for k in range(4)}
 STEP = 0.2

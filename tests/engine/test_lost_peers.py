@@ -53,7 +53,7 @@ from lightning_dopt.comm import pending
 from lightning_dopt.comm.links import DELAYED, SLOW, Links
 from lightning_dopt.compress.memory import Averaged
 from lightning_dopt.engine.lost_peers import check_links
-from lightning_dopt.strategies.processes.survivors import warn_of_launcher
+from lightning_dopt.processes.survivors import warn_of_launcher
 from lightning_dopt.topology import Hypercube, OnePeerHypercube
 from lightning_dopt.topology.base import Topology
 from tests.support.broken import Processes, Troubled, crash, die, say

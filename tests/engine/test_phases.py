@@ -9,7 +9,7 @@ from torch import Tensor
 from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt.compress import ErrorFeedback, TopK
 from lightning_dopt.outer import SGD, Nesterov
-from lightning_dopt.schedules import After, Every, Until
+from lightning_dopt.sync.schedules import After, Every, Until
 
 TARGETS = (0.0, 1.0, 2.0, 3.0)
 

@@ -4,11 +4,11 @@ import pytest
 import torch
 
 import lightning_dopt as dopt
-from lightning_dopt.ladder import codec_of
 from lightning_dopt.outer import ScaledNesterov
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.ramp import inner_kind
 from lightning_dopt.outer.shaping import Shaping
+from lightning_dopt.sync.ladder import codec_of
 
 TARGETS = torch.randn(9, 12, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 

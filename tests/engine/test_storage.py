@@ -7,9 +7,9 @@ import torch
 
 from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import EF21, ErrorFeedback, Gradients, Int8, LowRank, Plan, Simulation, Sync, TopK, plans
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.engine import channel, outer_step, storage
 from lightning_dopt.engine.forecast import forecast
-from lightning_dopt.strategies.resume.copies import copied
 
 SHAPES = {"a": (40, 30), "b": (7,), "c": (30, 20)}
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.engine.writes import ROUTINE, Writes
-from lightning_dopt.slots import FlatTensors
+from lightning_dopt.flat.slots import FlatTensors
 
 
 class Watched:

@@ -31,7 +31,7 @@ from lightning_dopt.compress import Factors, KeepEnergy
 from lightning_dopt.compress.allocation import Allocation
 from lightning_dopt.compress.lowrank import orthonormal
 from lightning_dopt.engine.channel import Channel
-from lightning_dopt.schedules import ByRank
+from lightning_dopt.sync.schedules import ByRank
 from tests.support.inside import first_lane
 from tests.support.problems import SHAPES, mosaic_simulation, sgd
 

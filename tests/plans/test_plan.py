@@ -55,19 +55,27 @@ from lightning_dopt import (
     compress,
     outer,
     plans,
-    schedules,
     topology,
 )
 from lightning_dopt._utils.part import Part
-from lightning_dopt.apply import Replace
 from lightning_dopt.combine import Chebyshev, Mixing, MomentumGossip, PushSum, RelaySum, Repeated
-from lightning_dopt.what import Buffers, Gradients
+from lightning_dopt.sync import schedules
+from lightning_dopt.sync.apply import Replace
+from lightning_dopt.sync.what import Buffers, Gradients
 from tests.support.problems import mosaic, mosaic_simulation
 from tests.support.zoo import PLANS, sample
 
 NAMES: dict[str, Any] = {
     name: value
-    for module in (lightning_dopt, topology, compress, outer, schedules, lightning_dopt.apply, lightning_dopt.what)
+    for module in (
+        lightning_dopt,
+        topology,
+        compress,
+        outer,
+        schedules,
+        lightning_dopt.sync.apply,
+        lightning_dopt.sync.what,
+    )
     for name, value in vars(module).items()
     if inspect.isclass(value) and issubclass(value, Part)
 }

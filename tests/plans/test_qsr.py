@@ -16,8 +16,8 @@ from torch.optim.lr_scheduler import LinearLR, LRScheduler, OneCycleLR, StepLR
 
 from lightning_dopt import QSR, After, Drifted, Every, Plan, Simulation, Sync, plans
 from lightning_dopt.engine.forecast import forecast
-from lightning_dopt.schedules import When
 from lightning_dopt.strategies.base.checks import refuse_schedulers
+from lightning_dopt.sync.schedules import When
 from tests.support.problems import SHAPES, mosaic_simulation, p2, sgd
 
 

@@ -23,7 +23,7 @@ from lightning_dopt import (
 )
 from lightning_dopt.compress import E3M0
 from lightning_dopt.engine.forecast import forecast, square_layers
-from lightning_dopt.what import fragments
+from lightning_dopt.sync.what import fragments
 from tests.support.inside import anchor_of
 from tests.support.problems import SHAPES, mosaic_simulation, sgd
 

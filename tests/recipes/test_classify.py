@@ -15,7 +15,7 @@ from lightning_dopt.recipes.llm.classify.records import Labeled, LabeledColumns
 from lightning_dopt.recipes.llm.finetune import rows
 
 import lightning_dopt as dopt
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.tiny_lm import CausalLM, save_model, tokenizers, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 

@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 
 import lightning_dopt as dopt
 from lightning_dopt.cli import main
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.tiny_lm import CHATML, CausalLM, TextData, finetune, logits, save_chats, save_model, transformers
 from tests.support.trainer_tools import on_ranks, trainer
 from tests.support.versions import SHARDS, needs

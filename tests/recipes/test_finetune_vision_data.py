@@ -17,7 +17,7 @@ from PIL import Image
 
 import lightning_dopt as dopt
 from lightning_dopt.cli import main
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.trainer_tools import trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")

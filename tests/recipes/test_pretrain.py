@@ -15,7 +15,7 @@ from lightning_dopt.recipes.llm.pretrain import Pretraining
 
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.tiny_lm import TextData, logits, tokenizer, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 

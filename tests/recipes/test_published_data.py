@@ -20,8 +20,8 @@ from lightning_dopt.recipes.llm.finetune.records import Chat
 from lightning_dopt.recipes.llm.pretrain import Pretraining
 
 from lightning_dopt.cli.data import data as dopt_data
+from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import FileError, read_text
-from lightning_dopt.strategies.export import export_checkpoint
 from tests.support.tiny_lm import CausalLM, TextData, finetune, logits, save_model, tokenizer, transformers
 from tests.support.trainer_tools import trainer
 

@@ -11,7 +11,7 @@ from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 
 import lightning_dopt as dopt
 from lightning_dopt.cli.simulate import simulate
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from tests.support.tiny_lm import CausalLM, finetune, logits, save_chats, save_model, tokenizer, transformers
 from tests.support.trainer_tools import on_ranks
 from tests.support.versions import QUANTIZES, SHARDS

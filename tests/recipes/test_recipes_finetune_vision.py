@@ -19,7 +19,7 @@ from sklearn.datasets import load_digits
 from torch.nn import functional
 
 import lightning_dopt as dopt
-from lightning_dopt.strategies.export import KEY, export_checkpoint
+from lightning_dopt.export import KEY, export_checkpoint
 from lightning_dopt_command import main
 from recipes.sites import InputError
 from recipes.vision import folders

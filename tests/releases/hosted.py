@@ -9,8 +9,8 @@ import zipfile
 from pathlib import Path
 
 from lightning_dopt import plans
-from lightning_dopt.strategies.sites.runtime import trees
-from lightning_dopt.strategies.sites.runtime.log import at
+from lightning_dopt.sites import trees
+from lightning_dopt.sites.log import at
 from tests.support.virtual_host import hosted_run, train_at_host
 from tests.support.virtual_sites import descend
 

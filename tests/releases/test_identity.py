@@ -7,9 +7,9 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._earlier.formats import FORMAT
 from lightning_dopt._utils.identity import difference, identity, parsed
-from lightning_dopt.schedules import When
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.sync.schedules import When
 from lightning_dopt.topology import FromFile
 from tests.releases import states
 

@@ -15,7 +15,7 @@ from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 import lightning_dopt as dopt
-from lightning_dopt._earlier.formats import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.cli import DoptCLI
 from tests.releases import families, names, states, upgrading
 from tests.releases.freeze import FROZEN

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lightning_dopt import plans
-from lightning_dopt.strategies.sites.runtime.model import read_model
+from lightning_dopt.sites.model import read_model
 from tests.releases import hosted, sites
 from tests.support.virtual_host import small
 from tests.support.virtual_sites import Run

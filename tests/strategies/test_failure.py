@@ -28,9 +28,9 @@ from packaging.version import Version
 
 from lightning_dopt import Delay, Every, Int8, Plan, ReplicaStrategy, Ring, Sync, SyncError, plans
 from lightning_dopt.comm.point_to_point import no_answer
-from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.processes import stop_signal, watch
-from lightning_dopt.strategies.processes.watch import Watch
+from lightning_dopt.lightning import _private
+from lightning_dopt.processes import stop_signal, watch
+from lightning_dopt.processes.watch import Watch
 from lightning_dopt.topology import FromAdjacency
 from tests.support.broken import (
     Ended,

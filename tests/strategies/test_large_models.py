@@ -16,8 +16,8 @@ from torch import nn
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.processes import stop_signal
 from lightning_dopt.strategies.base import consensus
-from lightning_dopt.strategies.processes import stop_signal
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.trainer

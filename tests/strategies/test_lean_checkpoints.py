@@ -18,9 +18,9 @@ from torch import nn
 import lightning_dopt as dopt
 from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt.callbacks import RestartPoints
-from lightning_dopt.strategies.export.mean_model import mean_checkpoint
-from lightning_dopt.strategies.resume import references, tensors, whole_files
-from lightning_dopt.strategies.resume.copies import copied
+from lightning_dopt.checkpoints import references, tensors, whole_files
+from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.export.mean_model import mean_checkpoint
 from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 

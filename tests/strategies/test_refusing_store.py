@@ -28,9 +28,9 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import RestartPoints
+from lightning_dopt.export import export_checkpoint
 from lightning_dopt.outer import Nesterov
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, LocalSteps
-from lightning_dopt.strategies.export import export_checkpoint
 from tests.contracts.subjects import lighthouse
 from tests.support.full import FULL
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, sgd, trainer

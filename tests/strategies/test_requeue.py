@@ -25,7 +25,7 @@ from lightning_dopt import (
     GossipStrategy,
     PipelineStrategy,
 )
-from lightning_dopt.strategies.processes import stop_signal
+from lightning_dopt.processes import stop_signal
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
 STRATEGIES: dict[str, Any] = {

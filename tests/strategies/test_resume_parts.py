@@ -30,9 +30,10 @@ from torch.utils.data import (
 )
 from torch.utils.data.distributed import DistributedSampler
 
-from lightning_dopt.strategies.resume import ExactResume, resumable_loader, rng
-from lightning_dopt.strategies.resume.resumable_loader import ResumableLoader, SeededLoader, may_draw
-from lightning_dopt.strategies.resume.rng import RandomStream, rng_state, set_rng_state
+from lightning_dopt.checkpoints import resumable_loader, rng
+from lightning_dopt.checkpoints.resumable_loader import ResumableLoader, SeededLoader, may_draw
+from lightning_dopt.checkpoints.resume import ExactResume
+from lightning_dopt.checkpoints.rng import RandomStream, rng_state, set_rng_state
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*does not have many workers"),
@@ -679,7 +680,7 @@ def test_without_the_parts_resume_is_not_exact(tmp_path: Path) -> None:
     ],
 )
 def test_every_piece_is_needed(broken: str, options: dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"lightning_dopt.strategies.resume.resume.{broken}", lambda *args: {})
+    monkeypatch.setattr(f"lightning_dopt.checkpoints.resume.{broken}", lambda *args: {})
     _, wrong = unequal_resumes(tmp_path, ("batch", "epoch"), **{"max_epochs": 2, **options})
     assert len(wrong) >= 2
 

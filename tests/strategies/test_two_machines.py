@@ -20,8 +20,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 import lightning_dopt as dopt
 from lightning_dopt.comm import groups, interface, reminder
 from lightning_dopt.comm.point_to_point import no_answer
-from lightning_dopt.strategies.processes import contact, rendezvous, speeds
-from lightning_dopt.strategies.processes.acknowledge import Acknowledgment
+from lightning_dopt.processes import contact, rendezvous, speeds
+from lightning_dopt.processes.acknowledge import Acknowledgment
 from tests.support.broken import Processes, Troubled, hang, say
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines

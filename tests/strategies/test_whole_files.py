@@ -11,8 +11,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from lightning_dopt import DiLoCoStrategy, PipelineStrategy, ShardedStrategy
-from lightning_dopt.strategies.resume.replica_files import Saves
-from lightning_dopt.strategies.resume.whole_files import WholeFiles, exchange, latest, replace
+from lightning_dopt.checkpoints.replica_files import Saves
+from lightning_dopt.checkpoints.whole_files import WholeFiles, exchange, latest, replace
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 STRATEGIES = [DiLoCoStrategy, lambda: PipelineStrategy(network="net"), ShardedStrategy]
@@ -77,7 +77,7 @@ def test_damaged_files_are_refused(tmp_path: Path, damage: object, said: str) ->
 def test_folders_take_each_others_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, swaps: bool) -> None:
     path, part = tmp_path / "last.ckpt", tmp_path / "last.ckpt.part"
     if not swaps:
-        monkeypatch.setattr("lightning_dopt.strategies.resume.whole_files._swap", lambda one, other: False)
+        monkeypatch.setattr("lightning_dopt.checkpoints.whole_files._swap", lambda one, other: False)
     for text in ("old", "new"):
         part.mkdir()
         (part / "meta.pt").write_text(text)

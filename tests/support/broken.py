@@ -17,8 +17,8 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import strategy as base
-from lightning_dopt.strategies.processes.watch import Watch
 from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, quiet
 

@@ -7,7 +7,8 @@ import warnings
 from hypothesis import reject
 from hypothesis import strategies as st
 
-from lightning_dopt import Plan, Sync, apply, compress, outer, schedules, topology, what
+from lightning_dopt import Plan, Sync, compress, outer, topology
+from lightning_dopt.sync import apply, schedules, what
 
 shares = st.floats(0.0, 1.0, exclude_min=True, exclude_max=True) | st.sampled_from([1e-5, 1e-7, 0.1 + 0.2])
 counts = st.integers(1, 10**6)

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 import torch
 from safetensors.torch import load
 
-from lightning_dopt.strategies.sites.runtime import joining
-from lightning_dopt.strategies.sites.runtime.client import now
-from lightning_dopt.strategies.sites.runtime.layout import Layout
-from lightning_dopt.strategies.sites.runtime.options import Options
-from lightning_dopt.strategies.sites.runtime.site import Site
+from lightning_dopt.sites import joining
+from lightning_dopt.sites.client import now
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.site import Site
 from tests.support.virtual_store import Bucket, VirtualStore, run_virtually
 
 

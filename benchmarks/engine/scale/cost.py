@@ -21,7 +21,7 @@ import lightning_dopt as dopt
 from benchmarks.engine.scale.forks import Result, on_ranks, reset_peak, resident
 from benchmarks.engine.scale.models import Model, tokens
 from lightning_dopt import plans
-from lightning_dopt.strategies.resume.whole_files import WholeFiles
+from lightning_dopt.checkpoints.whole_files import WholeFiles
 
 ROUND = 4
 STEPS = 6 * ROUND

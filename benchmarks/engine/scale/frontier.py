@@ -31,7 +31,7 @@ from benchmarks.support import torchft_diloco
 from benchmarks.support.ranks import interface, run_ranks
 from lightning_dopt.compress import BlockTopK, Compose, Sign
 from lightning_dopt.engine.forecast import forecast
-from lightning_dopt.strategies.export import export_checkpoint
+from lightning_dopt.export import export_checkpoint
 from lightning_dopt_command.slow import interface_bytes
 from recipes.llm import ByteGPT, TextFolder
 from recipes.llm.model import warmup_cosine

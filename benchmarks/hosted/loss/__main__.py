@@ -19,7 +19,7 @@ from benchmarks.hosted.loss import report, runs
 from benchmarks.second_machine import runs as fixed_ranks
 from benchmarks.second_machine.jobs import JOBS
 from benchmarks.support import whole_runs
-from lightning_dopt.strategies.sites.runtime import closing
+from lightning_dopt.sites import closing
 
 RESULTS = tables.RESULTS / "unequal_machines.json"
 

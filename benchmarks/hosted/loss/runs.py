@@ -15,13 +15,13 @@ import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
 from benchmarks.second_machine.runs import CLIP, model_of
 from lightning_dopt.engine.forecast.closed_form import settled
-from lightning_dopt.ladder import Rung
 from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.shaping import Sender
-from lightning_dopt.strategies.sites.runtime import joining
-from lightning_dopt.strategies.sites.runtime.layout import Layout
-from lightning_dopt.strategies.sites.runtime.options import Options
-from lightning_dopt.strategies.sites.runtime.site import Site
+from lightning_dopt.sites import joining
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.site import Site
+from lightning_dopt.sync.ladder import Rung
 from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Tensors
 from tests.support.virtual_store import run_virtually

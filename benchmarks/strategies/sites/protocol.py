@@ -16,10 +16,10 @@ from torch.nn import functional
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt.strategies.sites.runtime.client import now
-from lightning_dopt.strategies.sites.runtime.layout import PIECES
-from lightning_dopt.strategies.sites.runtime.stores import FolderStore
-from tests.strategies.sites.test_faults import schedule
+from lightning_dopt.sites.client import now
+from lightning_dopt.sites.layout import PIECES
+from lightning_dopt.sites.stores import FolderStore
+from tests.sites.test_faults import schedule
 from tests.support import real_sites, s3
 from tests.support.virtual_sites import Run, start, until_killed, useful_time
 from tests.support.virtual_store import VirtualStore, run_virtually

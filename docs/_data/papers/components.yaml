@@ -23,7 +23,7 @@
   note: "a rule to combine, for your own plan"
 - title: "Consensus Control for Decentralized Deep Learning"
   arxiv: "2102.04828"
-  name: lightning_dopt.schedules.Drifted
+  name: lightning_dopt.sync.schedules.Drifted
   basis: equations
   command: dopt recipes run corrections/mixing
   note: "a schedule, for your own plan"

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from .. import sites
 
 if TYPE_CHECKING:
-    from lightning_dopt.strategies.sites.runtime import log, places, stores
-    from lightning_dopt.strategies.sites.runtime.host import identity, invitation, server
+    from lightning_dopt.sites import log, places, stores
+    from lightning_dopt.sites.host import identity, invitation, server
 else:
     log, places, stores = map(sites.runtime, ("log", "places", "stores"))
     identity, invitation, server = map(sites.runtime, ("host.identity", "host.invitation", "host.server"))

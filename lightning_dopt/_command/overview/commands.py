@@ -14,7 +14,7 @@ from . import sources
 from .wording import as_text
 
 if TYPE_CHECKING:
-    from lightning_dopt.strategies.sites.runtime import credentials, log, places, status, stopping
+    from lightning_dopt.sites import credentials, log, places, status, stopping
 else:
     credentials, log, places = map(sites.runtime, ("credentials", "log", "places"))
     status, stopping = map(sites.runtime, ("status", "stopping"))

@@ -15,7 +15,7 @@ from .. import readings, sites
 from .facts import Overview, overview_of
 
 if TYPE_CHECKING:
-    from lightning_dopt.strategies.sites.runtime import client, log, places, status
+    from lightning_dopt.sites import client, log, places, status
 else:
     client, log, places, status = map(sites.runtime, ("client", "log", "places", "status"))
 

@@ -13,7 +13,7 @@ from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Correction
 from lightning_dopt.corrections.control_variate import BoundControlVariate, index, zeros
 from lightning_dopt.corrections.rounds import optimizer_state
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 def checked(owner: str, name: str, value: float) -> float:

@@ -7,10 +7,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.checkpoints._private_loops import accumulates
 from lightning_dopt.contrib.measures import Lens
 from lightning_dopt.contrib.measures.landscape import check_whole_model
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies.resume._private_loops import accumulates
 
 
 class BackwardLens(Callback):

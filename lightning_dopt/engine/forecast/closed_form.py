@@ -12,7 +12,6 @@ from itertools import zip_longest
 import torch
 from torch import Tensor
 
-from lightning_dopt.apply import Delay
 from lightning_dopt.combine import Combine
 from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes
 from lightning_dopt.comm.link import Link, one_per_rank, slowest
@@ -20,13 +19,14 @@ from lightning_dopt.compress.base import Codec, Shape
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine.forecast.cost import Shapes
-from lightning_dopt.ladder import BITS, FRAGMENTS, RUNGS, Rung, Sample, codec_of, excess
+from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.schedules import Every
-from lightning_dopt.slots import FlatTensors, buckets
+from lightning_dopt.sync.apply import Delay
+from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, Rung, Sample, codec_of, excess
+from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.transport import TwoPhase, choose, sums
+from lightning_dopt.sync.what import Fragment
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.transport import TwoPhase, choose, sums
-from lightning_dopt.what import Fragment
 
 _ROUNDS = 64
 """Rounds in which a changing graph must keep its degree."""

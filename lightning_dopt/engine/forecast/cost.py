@@ -15,8 +15,8 @@ from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, 
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.shared_model import mean_is_costly
-from lightning_dopt.ladder import Rung
 from lightning_dopt.plan import Plan
+from lightning_dopt.sync.ladder import Rung
 
 Shapes = Mapping[str, Sequence[int]]
 

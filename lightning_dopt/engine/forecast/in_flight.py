@@ -15,7 +15,7 @@ from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import PART
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.outer.newton_schulz import scratch
-from lightning_dopt.transport import is_plain
+from lightning_dopt.sync.transport import is_plain
 
 LONG_RUN = 1 << 62
 """A round in which no compressor changes any more."""

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from lightning_dopt.apply import Blocking
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.shared_model import compressed_bytes
 from lightning_dopt.plan import Plan
+from lightning_dopt.sync.apply import Blocking
 
 
 def differing(engine: Engine, rounds_before: Mapping[str, int]) -> set[str]:

@@ -26,9 +26,9 @@ from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.placement import state_bytes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.flat.slots import FlatGradients, Lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.slots import FlatGradients, Lane
-from lightning_dopt.transport import busiest, may_relay, sums
+from lightning_dopt.sync.transport import busiest, may_relay, sums
 
 META = torch.device("meta")
 _DONE = torch.empty(0)

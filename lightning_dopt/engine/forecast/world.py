@@ -12,8 +12,8 @@ from torch import Tensor
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes, all_reduce_bytes, flag_bytes
 from lightning_dopt.comm.link import Link, LinkClock, one_per_rank, slowest
 from lightning_dopt.comm.world import Pending, World
+from lightning_dopt.sync.transport import TwoPhase
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.transport import TwoPhase
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 
 @dataclass

@@ -15,11 +15,11 @@ from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.plan import Plan
 from lightning_dopt.privacy.audit.finding import Finding, audit
 from lightning_dopt.privacy.audit.neighbor import Neighbor
 from lightning_dopt.privacy.audit.samples import Prior
-from lightning_dopt.simulate import Simulation
 
 LR = 0.05
 VOCABULARY = 1000

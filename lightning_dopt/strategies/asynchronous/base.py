@@ -9,16 +9,16 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from lightning_dopt.checkpoints._private_loops import validation_due
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.runtime import AsyncGossip, AsyncLocal
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State
-from lightning_dopt.strategies.resume._private_loops import validation_due
-from lightning_dopt.strategies.resume.copies import copied
 
 Exchange = AsyncGossip | AsyncLocal
 """Exchanges weights between ranks in the background of training."""

@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, rank_zero_warn
-from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.asynchronous.runtime.a2cid2 import Acid
 from lightning_dopt.strategies.asynchronous.runtime.async_gossip import AsyncGossip

@@ -11,9 +11,8 @@ from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_dopt.pace import LocalSteps
-from lightning_dopt.slots import FlatTensors
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.asynchronous.runtime.async_local import AsyncLocal
 from lightning_dopt.strategies.asynchronous.runtime.hub import check_hub
@@ -21,6 +20,7 @@ from lightning_dopt.strategies.asynchronous.runtime.hub_messages import check_co
 from lightning_dopt.strategies.asynchronous.runtime.hub_methods import delayed_nesterov
 from lightning_dopt.strategies.asynchronous.runtime.hub_rules import HubRule
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.sync.pace import LocalSteps
 
 
 class AsyncLocalStrategy(AsyncStrategy):

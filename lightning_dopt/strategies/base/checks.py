@@ -20,13 +20,20 @@ from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_f
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.spreading import may_spread, spreader
-from lightning_dopt.lightning import Callback, LightningModule, TrainerFn, is_overridden, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import (
+    Callback,
+    LightningModule,
+    TrainerFn,
+    _private,
+    is_overridden,
+    rank_zero_info,
+    rank_zero_warn,
+)
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
-from lightning_dopt.schedules import QSR
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.rendezvous import HOST_AND_JOIN, LAUNCHER_FOLDER
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
-from lightning_dopt.strategies.processes.rendezvous import HOST_AND_JOIN, LAUNCHER_FOLDER
+from lightning_dopt.sync.schedules import QSR
 
 
 def refuse_hosted_run(owner: str) -> None:

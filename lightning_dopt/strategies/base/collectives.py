@@ -17,9 +17,9 @@ from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.links import OnLostPeer
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import DDPStrategy
+from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
 from lightning_dopt.strategies.base import ray_train
 from lightning_dopt.strategies.base.strategy import BaseStrategy
-from lightning_dopt.strategies.processes.survivors import Survivors, warn_of_launcher
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ class Collectives(BaseStrategy, DDPStrategy):
     """``DDPStrategy`` without DDP: it starts the processes and runs Lightning's collectives.
 
     With ``on_lost_peer="continue"`` collectives run over the surviving ranks, see
-    :class:`~lightning_dopt.strategies.processes.survivors.Survivors`.
+    :class:`~lightning_dopt.processes.survivors.Survivors`.
 
     Args:
         start_method: How Lightning starts the processes.

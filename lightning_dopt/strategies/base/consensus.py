@@ -15,8 +15,8 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_is_costly
+from lightning_dopt.flat.slots import Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
-from lightning_dopt.slots import Lane, real, shaped
 from lightning_dopt.strategies.base.anchor_model import has_anchors
 from lightning_dopt.strategies.base.start import COSTLY
 from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap

@@ -14,9 +14,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt._utils.tensors import at_least_float32
-from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer
-from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.resume.rng import same_random_numbers
+from lightning_dopt.checkpoints.rng import same_random_numbers
+from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer, _private
 
 _DROPOUT = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
 

@@ -17,11 +17,12 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.engine.placement import Offload
-from lightning_dopt.layouts import pinned_parameters
-from lightning_dopt.lightning import LightningModule, rank_zero_info
+from lightning_dopt.flat.layouts import pinned_parameters
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes import rendezvous
+from lightning_dopt.processes.speeds import Speeds
 from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
@@ -29,8 +30,6 @@ from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, Optimizer
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
-from lightning_dopt.strategies.processes import rendezvous
-from lightning_dopt.strategies.processes.speeds import Speeds
 
 
 class LoopDriver:

@@ -12,7 +12,7 @@ from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.corrections import MatrixStep
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.plan import Plan
-from lightning_dopt.what import matches
+from lightning_dopt.sync.what import matches
 
 
 def tables(module: nn.Module) -> list[str]:

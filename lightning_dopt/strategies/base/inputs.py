@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.rng import portable_state, rng_state, set_portable_state
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
-from lightning_dopt.strategies.resume.rng import portable_state, rng_state, set_portable_state
 
 
 def checksum(value: Any) -> int:

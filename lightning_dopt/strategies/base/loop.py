@@ -10,8 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import Trainer, rank_zero_warn
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import Trainer, _private, rank_zero_warn
 from lightning_dopt.strategies.base.facts import shared_facts
 
 

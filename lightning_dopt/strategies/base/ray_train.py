@@ -7,7 +7,7 @@ import shutil
 import sys
 from typing import Any
 
-from lightning_dopt.strategies.resume import replica_files
+from lightning_dopt.checkpoints import replica_files
 
 
 def in_worker(strategy: Any) -> bool:

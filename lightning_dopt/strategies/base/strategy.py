@@ -16,26 +16,25 @@ from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.checkpoints.rank_files import HasStore, RankFiles
+from lightning_dopt.checkpoints.whole_files import WritesWholeFiles
 from lightning_dopt.comm import groups, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.lightning import TrainerFn, TrainerStatus
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private
+from lightning_dopt.processes import failure, rendezvous
+from lightning_dopt.processes.devices import OnDevice
+from lightning_dopt.processes.hangs import Hangs
+from lightning_dopt.processes.stop_signal import StopSignal
+from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.optimizers import State
 from lightning_dopt.strategies.base.options import KnownOptions, check_backend
 from lightning_dopt.strategies.base.written import WrittenWeights
-from lightning_dopt.strategies.processes import failure, rendezvous
-from lightning_dopt.strategies.processes.devices import OnDevice
-from lightning_dopt.strategies.processes.hangs import Hangs
-from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.processes.watch import Watch
-from lightning_dopt.strategies.resume.rank_files import HasStore, RankFiles
-from lightning_dopt.strategies.resume.whole_files import WritesWholeFiles
 
 T = TypeVar("T")
 

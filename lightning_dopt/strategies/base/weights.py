@@ -8,7 +8,7 @@ from torch import Tensor
 
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine import Engine
-from lightning_dopt.slots import real
+from lightning_dopt.flat.slots import real
 
 
 class _Swap:

@@ -19,8 +19,8 @@ from lightning_dopt.comm import SyncError, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.flat.slots import distinct
 from lightning_dopt.lightning import LightningModule
-from lightning_dopt.slots import distinct
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 
 WAY = "`with trainer.strategy.whole_model():` on all ranks"

@@ -14,8 +14,15 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
-from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, TrainerFn, rank_zero_warn
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import (
+    Accelerator,
+    CheckpointIO,
+    ClusterEnvironment,
+    Precision,
+    TrainerFn,
+    _private,
+    rank_zero_warn,
+)
 from lightning_dopt.strategies.base.checks import warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex

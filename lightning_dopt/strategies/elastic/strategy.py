@@ -14,6 +14,10 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration, check_int
+from lightning_dopt.checkpoints import replica_files, whole_files
+from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.checkpoints.rank_store import warns_on_error
+from lightning_dopt.checkpoints.rng import rng_state
 from lightning_dopt.comm import ProcessGroupWorld, SyncError
 from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.engine.equal import digests
@@ -25,22 +29,18 @@ from lightning_dopt.lightning import (
     Precision,
     Trainer,
     TrainerFn,
+    _private,
     rank_zero_info,
     rank_zero_warn,
 )
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds, Missed
-from lightning_dopt.strategies.elastic.runtime.plans import check_elastic
 from lightning_dopt.strategies.elastic.runtime.world import ElasticWorld, Members, TorchftMembers
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.resume import replica_files, whole_files
-from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.resume.rank_store import warns_on_error
-from lightning_dopt.strategies.resume.rng import rng_state
+from lightning_dopt.sync.elastic_checks import check_elastic
 
 WORKER, WORKERS, LIGHTHOUSE, HOST = "DOPT_WORKER", "DOPT_WORKERS", "TORCHFT_LIGHTHOUSE", "DOPT_HOST"
 """The environment variables that ``dopt workers`` sets for each worker."""

@@ -12,11 +12,11 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torchmetrics import Metric
 
+from lightning_dopt.checkpoints import _private_loops as loops
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.runtime import Replay
-from lightning_dopt.strategies.resume import _private_loops as loops
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 State = dict[str, Any]
 Undo = Callable[[], object]

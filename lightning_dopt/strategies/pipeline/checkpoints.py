@@ -10,14 +10,13 @@ import torch
 from torch.optim import Optimizer
 
 from lightning_dopt._earlier.defaults import is_text_of
-from lightning_dopt.lightning import TrainerFn, rank_zero_warn
-from lightning_dopt.strategies import _private
+from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.checkpoints.resume import ExactResume, ordinary
+from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.strategies.local_learning.attachment import give_optimizer_state, take_optimizer_state
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
-from lightning_dopt.strategies.resume import ExactResume, whole_files
-from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]
 KEY = "lightning_dopt.pipeline"

@@ -11,14 +11,13 @@ import torch
 from torch.optim import LBFGS, Optimizer
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
-from lightning_dopt.lightning import LightningModule, rank_zero_warn
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_warn
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.devices import refuse_devices
 from lightning_dopt.strategies.pipeline.runtime import Clapping, Link, Program, Schedule, make_program
 from lightning_dopt.strategies.pipeline.runtime.cut import Balance
 from lightning_dopt.strategies.pipeline.runtime.engines import Engine
 from lightning_dopt.strategies.pipeline.runtime.torch_schedules import TORCH_SCHEDULES, available
-from lightning_dopt.strategies.processes.devices import refuse_devices
 
 NAME = "PipelineStrategy"
 

@@ -11,8 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import TrainerFn
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import TrainerFn, _private
 from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks

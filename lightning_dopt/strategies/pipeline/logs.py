@@ -12,8 +12,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_dopt.comm import plain
-from lightning_dopt.lightning import LightningModule
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.strategies.pipeline.runtime import Pipeline
 from lightning_dopt.strategies.pipeline.runtime.batches import samples
 

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from lightning_dopt.checkpoints.resumable_loader import is_stateful
+from lightning_dopt.checkpoints.rng import portable_state, set_portable_state
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.lightning import SIGTERMException, TrainerFn
@@ -21,8 +23,6 @@ from lightning_dopt.strategies.pipeline.replicas import PipelineReplicas
 from lightning_dopt.strategies.pipeline.runtime import Link, Pipeline, Program, Schedule
 from lightning_dopt.strategies.pipeline.runtime.p2p import backends
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
-from lightning_dopt.strategies.resume.resumable_loader import is_stateful
-from lightning_dopt.strategies.resume.rng import portable_state, set_portable_state
 
 
 class PipelineRanks(Collectives):

@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
-from lightning_dopt.layouts import pinned_parameters
+from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan, Sync
@@ -16,7 +17,6 @@ from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.pipeline.absent import is_absent
-from lightning_dopt.strategies.resume.copies import copied
 
 MEAN_GRADIENT = Plan([Sync(what="gradients")])
 """The default plan between pipelines: gradients are averaged in every step."""

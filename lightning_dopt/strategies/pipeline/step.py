@@ -21,8 +21,8 @@ from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.flat.slots import distinct
 from lightning_dopt.lightning import LightningModule, Precision
-from lightning_dopt.slots import distinct
 from lightning_dopt.strategies.base.whole import WAY, wait_for_all
 from lightning_dopt.strategies.local_learning.attachment import unchanged_metrics
 from lightning_dopt.strategies.local_learning.heads import Heads

@@ -15,6 +15,7 @@ from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.lightning import (
     Accelerator,
@@ -23,9 +24,10 @@ from lightning_dopt.lightning import (
     LightningModule,
     Precision,
     TrainerFn,
+    _private,
 )
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
@@ -43,8 +45,6 @@ from lightning_dopt.strategies.pipeline.runtime.engines import Engine as Pipelin
 from lightning_dopt.strategies.pipeline.runtime.traced import TracedStage
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule, cut_module
 from lightning_dopt.strategies.pipeline.step import StagedStep, Undo
-from lightning_dopt.strategies.processes.stop_signal import StopSignal
-from lightning_dopt.strategies.resume import _private_loops as loops
 
 
 class PipelineStrategy(PipelineEvaluation):

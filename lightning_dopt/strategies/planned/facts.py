@@ -10,8 +10,8 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.lightning import ModelCheckpoint
-from lightning_dopt.strategies.resume import _private_loops as loops
 
 SPREAD = 0.03
 """Relative spread of a normalization layer's scales from which on it counts as trained. They begin equal, or within 2 %."""

@@ -12,7 +12,7 @@ import torch
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.engine.gradient_half import GradientHalf
-from lightning_dopt.layouts import conform_states
+from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.checks import refuse_unequal_names

@@ -12,23 +12,22 @@ from torch import Tensor
 
 from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.checkpoints import replica_files, tensors, whole_files
+from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.checkpoints.rank_files import mark_unfinished
+from lightning_dopt.checkpoints.rank_store import Main, warns_on_error
+from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.lightning import TrainerFn, rank_zero_warn
-from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.processes.failure import may_spoil_weights
+from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
+from lightning_dopt.processes.failure import may_spoil_weights
 from lightning_dopt.strategies.replica.agreement import Agreement
-from lightning_dopt.strategies.resume import ExactResume, replica_files, tensors, whole_files
-from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.resume.rank_files import mark_unfinished
-from lightning_dopt.strategies.resume.rank_store import Main, warns_on_error
-from lightning_dopt.strategies.resume.resume import ordinary
 
 State = dict[str, Any]
 
 
 class ReplicaCheckpoints:
-    """Saves and restores the replicas of a strategy. :mod:`lightning_dopt.strategies.resume.replica_files` names the files.
+    """Saves and restores the replicas of a strategy. :mod:`lightning_dopt.checkpoints.replica_files` names the files.
 
     Checkpoints saved after ``fit`` hold the state of each replica before :meth:`Engine.finish` and the consensus model changed
     it, so that training can be resumed exactly.

@@ -8,13 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.identity import difference
+from lightning_dopt.checkpoints.format import stamp
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import LightningModule, Trainer
-from lightning_dopt.pace import LocalSteps, Turns
 from lightning_dopt.plan import Plan
+from lightning_dopt.sync.pace import LocalSteps, Turns
 
 
 def check_pace(owner: str, pace: LocalSteps | None, plan: Plan, n: int | None = None) -> None:
@@ -39,7 +40,7 @@ class Pacer:
     """Decides which steps of a round this rank takes, and measures its speed.
 
     In a round of ``H`` steps a rank of speed ``v`` takes ``H_i = floor(v / v_max * H)`` of them: those with communication, and
-    others spread evenly (:class:`~lightning_dopt.pace.Turns`). Step numbers, batches, schedules and epochs stay the same on
+    others spread evenly (:class:`~lightning_dopt.sync.pace.Turns`). Step numbers, batches, schedules and epochs stay the same on
     all ranks. At the end of each round an all-reduce of one number (8 bytes of overhead) finds the largest speed. If the plan
     overlaps communication and training, its result is used one round later, so that no rank waits for it.
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from lightning_dopt.comm import SyncError
-from lightning_dopt.strategies.processes.rendezvous import HOST_AND_JOIN
+from lightning_dopt.processes.rendezvous import HOST_AND_JOIN
 
 
 class Place(IntEnum):

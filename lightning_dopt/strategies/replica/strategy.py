@@ -13,6 +13,7 @@ from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.comm import Link, ProcessGroupWorld, SyncError
 from lightning_dopt.comm.leave_out import make_leave_out
 from lightning_dopt.comm.link import LinkClock
@@ -29,10 +30,10 @@ from lightning_dopt.lightning import (
     Precision,
     TrainerFn,
     TrainerStatus,
+    _private,
 )
-from lightning_dopt.pace import LocalSteps
 from lightning_dopt.plan import Plan, StateDtype, Sync
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base import PlanDriver
 from lightning_dopt.strategies.base.anchor_model import check_anchors
 from lightning_dopt.strategies.base.checks import (
@@ -49,13 +50,12 @@ from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.base.written import OnWrite
-from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
 from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
-from lightning_dopt.strategies.resume.copies import release_freed_memory
+from lightning_dopt.sync.pace import LocalSteps
 
 
 class ReplicaStrategy(ReplicaEvaluation):

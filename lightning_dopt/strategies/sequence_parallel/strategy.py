@@ -13,8 +13,8 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.inputs import agree_on_inputs
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.runtime import SequenceSplit

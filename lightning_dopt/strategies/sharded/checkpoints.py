@@ -11,12 +11,11 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.lightning import TrainerFn, rank_zero_warn
-from lightning_dopt.strategies import _private
-from lightning_dopt.strategies.resume import ExactResume, shard_folders
-from lightning_dopt.strategies.resume.copies import copied
-from lightning_dopt.strategies.resume.rank_store import Main
-from lightning_dopt.strategies.resume.resume import ordinary
+from lightning_dopt.checkpoints import shard_folders
+from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.checkpoints.rank_store import Main
+from lightning_dopt.checkpoints.resume import ExactResume, ordinary
+from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.strategies.sharded import _lightning, folders
 from lightning_dopt.strategies.sharded.steps import ShardedSteps
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
+from lightning_dopt.checkpoints import shard_folders, whole_files
 from lightning_dopt.comm import plain
-from lightning_dopt.strategies.resume import shard_folders, whole_files
 from lightning_dopt.strategies.sharded import _lightning
 
 

@@ -13,16 +13,15 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.tensors import local
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.engine import equal
-from lightning_dopt.lightning import LightningModule
+from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
-from lightning_dopt.strategies.resume.copies import copied
 from lightning_dopt.strategies.sharded.runtime._private import reshard
 from lightning_dopt.strategies.sharded.runtime.engine import ShardEngine, check_shards
 

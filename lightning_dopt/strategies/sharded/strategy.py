@@ -28,14 +28,14 @@ from lightning_dopt.lightning import (
     ModelParallelStrategy,
     Precision,
     TrainerFn,
+    _private,
 )
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.whole import around_loops, wait_for_all
-from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.sharded import _lightning, folders, guards, start
 from lightning_dopt.strategies.sharded.checkpoints import ShardedCheckpoints
 from lightning_dopt.strategies.sharded.experts.split import ExpertSplit, refuse_other_sharding, shard_experts

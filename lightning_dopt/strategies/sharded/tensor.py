@@ -19,8 +19,7 @@ from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import drift, equal
-from lightning_dopt.lightning import LightningModule, rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies import _private
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.inputs import agree_on_inputs
 from lightning_dopt.strategies.sharded import guards, start
 from lightning_dopt.strategies.sharded.split.chunks import Chunks

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.strategies._private import unwrap_optimizer
+from lightning_dopt.lightning._private import unwrap_optimizer
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.losses import validation_loss
 from lightning_dopt.strategies.base.meter import exact

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.sites import pretrained, trees
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.sites.pretrained import Pretrained
-from lightning_dopt.strategies.sites.runtime import pretrained, trees
 from lightning_dopt.strategies.sites.tensors import SiteTensors, whole
 
 EXPORT = "lightning_dopt.export"

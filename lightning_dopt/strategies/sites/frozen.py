@@ -12,7 +12,7 @@ from torch import Tensor
 
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.strategies.sites.runtime.options import OWNER
+from lightning_dopt.sites.options import OWNER
 from lightning_dopt.strategies.sites.tensors import SiteTensors, local, whole
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
-from lightning_dopt.strategies.sites.runtime.background import Background
+from lightning_dopt.sites.background import Background
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 
 T = TypeVar("T")

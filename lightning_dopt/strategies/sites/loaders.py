@@ -17,8 +17,8 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import PartitionSampler
 from lightning_dopt.lightning import Trainer, rank_zero_warn, update_dataloader
+from lightning_dopt.sites.options import OWNER
 from lightning_dopt.strategies.sites.first_pass import Bookmark, FirstPassSampler, order_of
-from lightning_dopt.strategies.sites.runtime.options import OWNER
 
 
 class SiteLoaders:

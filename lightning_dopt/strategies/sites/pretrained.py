@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from lightning_dopt.strategies.sites.runtime.pretrained import from_transformers
+from lightning_dopt.sites.pretrained import from_transformers
 
 
 class Pretrained:

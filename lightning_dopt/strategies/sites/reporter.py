@@ -13,9 +13,9 @@ from typing import Any
 import torch
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
-from lightning_dopt.strategies.sites.runtime.client import Client
-from lightning_dopt.strategies.sites.runtime.site import Site
-from lightning_dopt.strategies.sites.runtime.stores import BucketStore
+from lightning_dopt.sites.client import Client
+from lightning_dopt.sites.site import Site
+from lightning_dopt.sites.stores import BucketStore
 from lightning_dopt_command import readings
 
 BUCKET_SECONDS = 30.0

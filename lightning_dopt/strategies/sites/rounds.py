@@ -18,11 +18,17 @@ from torch.optim import Optimizer
 from lightning_dopt._earlier import defaults
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine.masked_gradients import MaskedGradients
+from lightning_dopt.flat.slots import mostly_16_bits
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import mostly_16_bits
+from lightning_dopt.sites import joining, stopping
+from lightning_dopt.sites.joining import Entry
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.options import OWNER, Options
+from lightning_dopt.sites.site import Site
+from lightning_dopt.sites.stores import Store, open_store
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
@@ -34,12 +40,6 @@ from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.pretrained import Pretrained
 from lightning_dopt.strategies.sites.reporter import Reporter, devices_in_words
-from lightning_dopt.strategies.sites.runtime import joining, stopping
-from lightning_dopt.strategies.sites.runtime.joining import Entry
-from lightning_dopt.strategies.sites.runtime.layout import Layout
-from lightning_dopt.strategies.sites.runtime.options import OWNER, Options
-from lightning_dopt.strategies.sites.runtime.site import Site
-from lightning_dopt.strategies.sites.runtime.stores import Store, open_store
 from lightning_dopt.strategies.sites.tensors import SiteTensors, is_sharded
 from lightning_dopt.strategies.sites.writes import Writes
 from lightning_dopt_command import readings

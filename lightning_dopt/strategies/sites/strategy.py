@@ -16,6 +16,8 @@ from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.resume import ExactResume
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -24,27 +26,25 @@ from lightning_dopt.lightning import (
     SIGTERMException,
     Trainer,
     TrainerFn,
+    _private,
     rank_zero_info,
     rank_zero_warn,
 )
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.strategies import _private
+from lightning_dopt.sites.layout import check_plan
+from lightning_dopt.sites.log import SECRET
+from lightning_dopt.sites.options import OWNER, Averaging, Options
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.driver import MachineEngine
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.resume import ExactResume
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 from lightning_dopt.strategies.sharded import ShardedStrategy
 from lightning_dopt.strategies.sites import hosted
 from lightning_dopt.strategies.sites.callback import RoundsCallback
 from lightning_dopt.strategies.sites.leader import Leader, StoppedError
 from lightning_dopt.strategies.sites.rounds import SiteRounds
-from lightning_dopt.strategies.sites.runtime.layout import check_plan
-from lightning_dopt.strategies.sites.runtime.log import SECRET
-from lightning_dopt.strategies.sites.runtime.options import OWNER, Averaging, Options
 
 T = TypeVar("T")
 

@@ -15,8 +15,8 @@ from lightning_dopt.comm import outside
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests, same_but_for_rounding
 from lightning_dopt.engine.host_memory import lack_on_host
-from lightning_dopt.slots import distinct, has_mean, real
-from lightning_dopt.strategies.sites.runtime.options import OWNER
+from lightning_dopt.flat.slots import distinct, has_mean, real
+from lightning_dopt.sites.options import OWNER
 
 HOST_COPIES = 3
 """Copies of the trained weights that rank 0 keeps: the shared model, outer momentum, and error feedback or a message."""

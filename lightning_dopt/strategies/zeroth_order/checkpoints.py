@@ -7,10 +7,10 @@ from typing import Any, Literal
 
 from torch import Tensor
 
+from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies.base.collectives import Collectives
-from lightning_dopt.strategies.resume import ExactResume, whole_files
-from lightning_dopt.strategies.resume.resume import ordinary
 from lightning_dopt.strategies.zeroth_order.runtime import UpdateLog, ZerothOrder
 from lightning_dopt.strategies.zeroth_order.runtime.updates import KEY
 

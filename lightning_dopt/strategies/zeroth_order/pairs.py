@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.rng import portable_state, rng_state, set_portable_state
 from lightning_dopt.comm import plain
 from lightning_dopt.strategies.base.inputs import checksum, random_checksum
-from lightning_dopt.strategies.resume.rng import portable_state, rng_state, set_portable_state
 
 
 def inputs(batch: Any, random: Mapping[str, Any], device: torch.device) -> int:

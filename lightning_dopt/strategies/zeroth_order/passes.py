@@ -12,9 +12,9 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_dopt._utils.patch import kept_buffers, kept_modes
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.two_passes import muted
-from lightning_dopt.strategies.resume.rng import rng_state, set_rng_state
 
 
 class Passes:

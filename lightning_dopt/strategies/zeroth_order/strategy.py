@@ -21,20 +21,20 @@ from lightning_dopt.lightning import (
     LightningModule,
     Precision,
     TrainerFn,
+    _private,
     rank_zero_warn,
 )
-from lightning_dopt.strategies import _private
+from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks, warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.start import share_start
-from lightning_dopt.strategies.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.zeroth_order import pairs
 from lightning_dopt.strategies.zeroth_order.checkpoints import HasUpdates, ZerothOrderCheckpoints
 from lightning_dopt.strategies.zeroth_order.passes import Passes
 from lightning_dopt.strategies.zeroth_order.runtime import UpdateLog, ZerothOrder
 from lightning_dopt.strategies.zeroth_order.runtime.updates import KEY
-from lightning_dopt.what import matches
+from lightning_dopt.sync.what import matches
 
 WITHOUT_LOSS = 10
 """Batches in a row with the loss NaN at which a rank takes the weights for the cause, and not missing labels."""

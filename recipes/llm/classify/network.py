@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import nn
 
+from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.strategies.export import causal_lm
 
 from ...sites import InputError
 from ...wording import listed

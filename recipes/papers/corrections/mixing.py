@@ -14,8 +14,8 @@ from torch import Tensor
 
 from lightning_dopt import Plan, Ring, Sync
 from lightning_dopt.combine import Chebyshev, Damped, MomentumGossip, Repeated, Trimmed
-from lightning_dopt.schedules import Drifted
 from lightning_dopt.strategies.asynchronous.runtime import MailboxSimulation
+from lightning_dopt.sync.schedules import Drifted
 from lightning_dopt.topology import InnerOuter
 
 from ..experiment import Row, command

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from lightning_dopt import Every, Int8, Link, Plan, Simulation, Sync, outer, plans
 from lightning_dopt.optim import DelayedNesterov
-from lightning_dopt.pace import Turns
 from lightning_dopt.strategies.asynchronous.runtime import (
     Count,
     EqualWeights,
@@ -30,6 +29,7 @@ from lightning_dopt.strategies.asynchronous.runtime import (
     fedbuff,
     fedfix,
 )
+from lightning_dopt.sync.pace import Turns
 from lightning_dopt.topology import WeightedMean
 from tests.support.problems import Quadratics, sgd
 

@@ -33,15 +33,15 @@ from lightning_dopt import (
     TopK,
     plans,
 )
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.cli import BadInputError, workers_command
 from lightning_dopt.compress import Phases
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds
-from lightning_dopt.strategies.elastic.runtime.plans import check_elastic
 from lightning_dopt.strategies.elastic.runtime.spare import can_run
 from lightning_dopt.strategies.elastic.runtime.workers import Workers
 from lightning_dopt.strategies.elastic.runtime.world import ElasticWorld
 from lightning_dopt.strategies.elastic.strategy import LIGHTHOUSE, WORKER, WORKERS
-from lightning_dopt.strategies.resume.copies import copied
+from lightning_dopt.sync.elastic_checks import check_elastic
 from tests.support.clock import until
 from tests.support.inside import first_lane
 from tests.support.problems import Quadratics

@@ -20,6 +20,7 @@ from torchmetrics import SumMetric
 from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import Drifted, Int4, PipelineStrategy, Plan, ReplicaStrategy, Ring, Sync, plans
+from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import strategy as base
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.lazy import LazyBatches
@@ -34,7 +35,6 @@ from lightning_dopt.strategies.pipeline.runtime import (
     one_f_one_b,
 )
 from lightning_dopt.strategies.pipeline.runtime.torch_schedules import available
-from lightning_dopt.strategies.processes.watch import Watch
 from recipes.llm import ByteGPT
 from tests.support.broken import Processes, Troubled, crash, die, terminate
 from tests.support.trainer_tools import on_ranks, regression, trainer

@@ -20,7 +20,7 @@ from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.compress import DCTTopK, ErrorFeedback, RandK
 from lightning_dopt.corrections import SignStep
-from lightning_dopt.simulate import Simulation
+from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.strategies.sharded.runtime import ShardEngine
 from tests.support.trainer_tools import Regressor, adam, mlp, on_ranks, regression, shares, trainer
 

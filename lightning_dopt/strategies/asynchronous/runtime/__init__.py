@@ -1,6 +1,6 @@
 """Asynchronous training: pairwise gossip, and local updates with a hub. Both run in real processes or simulated in virtual time."""
 
-from lightning_dopt.pace import LocalSteps
+from lightning_dopt.sync.pace import LocalSteps
 
 from .a2cid2 import Acid
 from .async_gossip import AsyncGossip

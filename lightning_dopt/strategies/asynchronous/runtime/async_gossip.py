@@ -12,13 +12,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import FORMAT, migrated
+from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_choice, check_float
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.engine import equal
-from lightning_dopt.slots import FlatTensors, Lane, gathered
+from lightning_dopt.flat.slots import FlatTensors, Lane, gathered
 from lightning_dopt.topology.base import Topology
 
 from .a2cid2 import Acid

@@ -21,8 +21,8 @@ from lightning_dopt.comm.world import SyncError
 from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import equal
-from lightning_dopt.pace import LocalSteps
-from lightning_dopt.slots import FlatTensors, gathered
+from lightning_dopt.flat.slots import FlatTensors, gathered
+from lightning_dopt.sync.pace import LocalSteps
 
 from .hub import Hub, Push, check_hub
 from .hub_messages import PushCodec

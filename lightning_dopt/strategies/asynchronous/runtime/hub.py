@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._earlier.defaults import as_begun, say_continues
-from lightning_dopt._earlier.formats import FORMAT, migrated, stamp
+from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
+from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.outer import SGD
-from lightning_dopt.pace import ROUNDING, LocalSteps
+from lightning_dopt.sync.pace import ROUNDING, LocalSteps
 
 from .hub_rules import Arrival, HubRule
 

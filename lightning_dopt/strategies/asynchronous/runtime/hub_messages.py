@@ -8,13 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated, stamp
+from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.identity import difference
+from lightning_dopt.checkpoints.format import stamp
 from lightning_dopt.compress import Budget, Identity, Phases
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback, Memory, as_compressor
 from lightning_dopt.compress.packing import Packing
-from lightning_dopt.slots import Lane
+from lightning_dopt.flat.slots import Lane
 
 from .hub_rules import HubRule
 

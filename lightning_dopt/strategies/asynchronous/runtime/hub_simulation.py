@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
-from lightning_dopt.pace import LocalSteps
+from lightning_dopt.sync.pace import LocalSteps
 
 from .clock import EventClock
 from .hub import Hub, Push

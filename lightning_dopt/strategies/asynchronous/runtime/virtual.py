@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
-from lightning_dopt.slots import FlatTensors
+from lightning_dopt.flat.slots import FlatTensors
 
 from .clock import EventClock
 

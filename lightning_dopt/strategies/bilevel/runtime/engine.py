@@ -11,8 +11,8 @@ from torch import Tensor
 from lightning_dopt._utils.tensors import wide
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
+from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatTensors
 
 from .curvature import Curvature, FirstOrder, SecondOrder, all_finite
 from .losses import Losses, Tensors

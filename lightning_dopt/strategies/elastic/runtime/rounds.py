@@ -15,7 +15,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.slots import gathered
+from lightning_dopt.flat.slots import gathered
 
 from .world import ElasticWorld
 

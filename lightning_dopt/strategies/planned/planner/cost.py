@@ -19,10 +19,10 @@ from lightning_dopt.compress import LowRank
 from lightning_dopt.engine import shared_model
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
-from lightning_dopt.ladder import FRAGMENTS, Rung
+from lightning_dopt.flat.slots import Field, Lane, buckets
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.slots import Field, Lane, buckets
-from lightning_dopt.what import Gradients
+from lightning_dopt.sync.ladder import FRAGMENTS, Rung
+from lightning_dopt.sync.what import Gradients
 
 from . import evidence
 from .evidence import Loss, Measured

@@ -15,9 +15,9 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.inner import Shards
+from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
-from lightning_dopt.slots import FlatTensors
 
 from . import _private
 

@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
 
 from lightning_dopt import DiLoCoStrategy, ErrorFeedback, Int8, ShardedStrategy, TopK, plans
-from lightning_dopt.strategies.export.mean_model import mean_checkpoint
+from lightning_dopt.export.mean_model import mean_checkpoint
 from recipes.llm import ByteGPT
 from tests.contracts.table import flat
 from tests.strategies.sharded.split.models import LENGTH, MODELS, Task, fitted, llama, texts

@@ -1,0 +1,290 @@
+"""The checkpoint store of all strategies: a main file that rank 0 writes, and a file for each rank on its own disk.
+
+:mod:`~lightning_dopt.checkpoints.replica_files` names the files. A strategy decides only what is in them.
+"""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.files.text import first_line
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.checkpoints import own_paths
+from lightning_dopt.checkpoints import references
+from lightning_dopt.checkpoints import replica_files
+from lightning_dopt.checkpoints import tensors
+from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints.background import Background
+from lightning_dopt.checkpoints.copies import snapshot
+from lightning_dopt.checkpoints.disks import Disks
+from lightning_dopt.checkpoints.rank_reader import STAMP, RankReader, State, StoringRanks
+from lightning_dopt.checkpoints.rank_reader import Main as Main
+from lightning_dopt.checkpoints.sharing import SharedDisks
+
+
+class Save(NamedTuple):
+    """A save of which this rank's file is written, or is being written in the background."""
+
+    path: str
+    """Path of the main file on this machine, with the name that rank 0 has given it."""
+    tag: str
+    """The folder of the ranks' files."""
+    complete: bool
+    """Whether every rank has written its file; not so in a run that has failed or lost ranks."""
+    ranks: tuple[int, ...] = ()
+    """The ranks that take part."""
+    agree: Callable[[], None] | None = None
+    """If the other ranks may still be writing: waits for them, and raises if any has failed. Collective."""
+
+
+class RankStore(RankReader):
+    """Writes, finds, checks and removes the files of checkpoints, on a shared disk, on own disks or at an fsspec address.
+
+    Each rank touches its own disk only, and all ranks agree on every outcome.
+
+    Args:
+        ranks: The strategy.
+    """
+
+    def __init__(self, ranks: StoringRanks) -> None:
+        super().__init__(ranks)
+        self.remove_more: Callable[[str], None] | None = None
+        """Removes this rank's other files of a checkpoint, such as its shards."""
+        self._removed: list[tuple[str, list[str]]] = []
+        self._committed: set[str] = set()
+        self._shared = SharedDisks()
+        self.witness = whole_files.Witness()
+        self._background: Background | None = None
+
+    def writers(self) -> Disks:
+        """The ranks that take part in a save."""
+        return Disks(self.ranks, self.ranks.world_size > 1 and not self.ranks.interrupted)
+
+    def begin(self) -> None:
+        """Start a fit."""
+        self._committed.clear()
+        self._background = None
+
+    def protects(self, path: Any) -> bool:
+        """Whether a save must be left out: one of a failed run would replace a complete one of the same fit."""
+        if not (self.ranks.interrupted and self.ranks.world_size > 1 and self.paths.here(path) in self._committed):
+            return False
+        rank_zero_warn(f"{path} is not replaced: the run has failed, and it holds the last complete state of all ranks")
+        return True
+
+    @property
+    def accepts_live_views(self) -> bool:
+        """Whether a save may get views of live tensors, because it writes or copies them before it returns."""
+        io = self.ranks.checkpoint_io
+        return whole_files.keeps_everything(io) and (whole_files.direct(io) is io or Background.suits(io))
+
+    def contents(self, main: State, changing: Collection[Tensor]) -> references.Contents | None:
+        """Return the contents of the main file for :meth:`write`; only rank 0, which writes it, has any.
+
+        Args:
+            main: The state.
+            changing: Tensors that will hold other values by then.
+        """
+        shares = self.ranks.global_rank == 0 and whole_files.keeps_everything(self.ranks.checkpoint_io)
+        if not (shares and references.worth_it(main)):
+            return None
+        contents = references.Contents(main)
+        contents.expect_changes(changing)
+        return contents
+
+    def write(
+        self,
+        path: Any,
+        step: int,
+        own: State,
+        storage_options: Any = None,
+        *,
+        main: references.Contents | None = None,
+        cuts: references.Cuts | None = None,
+        unfinished: bool = False,
+    ) -> Save:
+        """Write this rank's file without the tensors that its disk has elsewhere, and wait for all ranks. Collective.
+
+        Args:
+            path: Path of the main file.
+            step: Names the save.
+            own: The contents.
+            storage_options: For ``CheckpointIO``.
+            main: The :meth:`contents` of the main file.
+            cuts: The layouts of flat buffers in ``own``.
+            unfinished: Whether to leave the wait for other ranks to :meth:`commit_state`, which must follow. With an
+                asynchronous ``CheckpointIO`` this rank then waits only for a copy.
+
+        Raises:
+            OSError: a rank cannot write; names the file and the node.
+        """
+        ranks, disks = self.ranks, self.writers()
+        whole_files.finish(ranks.checkpoint_io)  # the last save must be whole before its files can be removed
+        if ranks.global_rank == 0:
+            replica_files.announce(path)
+        large = whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own)
+        offers = disks.gather(((str(path), own_paths.bases()), self.saves.new(step), self._take_removed(), large))
+        named, tag, removed, _ = offers[min(offers)]  # names may contain metrics that differ between ranks
+        path = self._here(path, *named)
+        self._follow(removed, path)
+        save = Save(path, tag, len(offers) == ranks.world_size, tuple(offers))
+        if save.complete and all(offer[3] for offer in offers.values()):
+            contents, in_main = references.Contents(own, cuts, main), set() if main is None else main.digests
+            own = contents.without(self._shared.sources(disks, path, tag, contents, in_main))
+        file = replica_files.file(path, tag, ranks.global_rank, ranks.world_size)
+        io = whole_files.direct(ranks.checkpoint_io)
+        later = unfinished and not ranks.interrupted and Background.suits(ranks.checkpoint_io)
+        self._background = Background(ranks.checkpoint_io, lambda: ranks.interrupted) if later else None
+        state = stamped(snapshot(own) if later else tensors.separated(own), tag)
+
+        def write() -> None:
+            self.witness.watch(io, file, lambda: io.save_checkpoint(state, file, storage_options=storage_options))
+
+        if self._background is not None:
+            self._background.report(tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
+        elif unfinished:
+            outcome = _attempt(write)
+            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", outcome))
+        else:
+            disks.agreed(f"cannot write {file}", write)
+        return save
+
+    def agree_on_path(self, path: Any) -> str:
+        """Return the path on this machine of a checkpoint without files of the ranks. Collective."""
+        offers = self.writers().gather((str(path), own_paths.bases()))
+        return self._here(path, *offers[min(offers)])
+
+    def _here(self, own: Any, first: str, first_bases: list[str]) -> str:
+        self.paths.learn(os.path.dirname(first), os.path.dirname(str(own)), first_bases)
+        return self.paths.here(first)
+
+    def commit(self, save: Save, write_main: Callable[[], None]) -> None:
+        """Write the main file, and only then remove the saves that it replaces from every disk. Collective.
+
+        Raises:
+            OSError: the main file cannot be written; the checkpoint before stays.
+        """
+        self.writers().agreed(f"cannot write {save.path}", write_main)
+        if self.ranks.interrupted:  # ranks could not agree on this save, so the files of the one before stay
+            return
+        self._committed.add(save.path)
+        with warns_on_error(f"{save.path} is saved, but files of the save before stay"):
+            self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io)
+
+    def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
+        """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
+        background, io = self._background, whole_files.direct(self.ranks.checkpoint_io)
+        ours = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
+        if save.agree is not None and ours and self.ranks.global_rank == 0 and whole_files.is_local(save.path):
+            self._commit_staged(save, save.agree, main)
+            return
+
+        def write_main() -> None:
+            if background is None:
+                self.write_alone(main, save.path, write)
+            elif self.ranks.global_rank == 0:
+                state = snapshot(main)
+                background.after(save.tag, save.ranks, lambda: io.save_checkpoint(state, save.path, options))
+
+        if save.agree is not None:
+            save.agree()
+        self.commit(save, write_main)
+
+    def _commit_staged(self, save: Save, agree: Callable[[], None], main: State) -> None:
+        """Write the main file while the other ranks write theirs: on own disks they have more to write than rank 0 had."""
+        with ExitStack() as stack:
+            outcome = _attempt(lambda: stack.enter_context(whole_files.staged(tensors.separated(main), save.path)))
+            agree()
+
+            def rename() -> None:
+                outcome()
+                stack.close()  # renames the main file
+
+            self.commit(save, rename)
+
+    def write_alone(self, main: State, path: Any, write: Callable[[State, Any], None]) -> None:
+        """Write a main file that may hold views of live tensors."""
+        io = self.ranks.checkpoint_io
+        later = whole_files.direct(io) is not io and self.ranks.global_rank == 0  # training continues during the write
+        write(snapshot(main) if later else tensors.separated(main), path)
+
+    def after_saves(self, action: Callable[[], None]) -> None:
+        """Run an action when the last save is complete: now, or in the background unless that save fails."""
+        if self._background is None:
+            action()
+        else:
+            self._background.run(action)
+
+    def wait(self) -> None:
+        """Wait for this rank's part of the saves in the background."""
+        background, self._background = self._background, None
+        if background is not None:
+            whole_files.finish(background.io)
+
+    def remove(self, path: Any, now: bool) -> None:
+        """Remove the ranks' files of a checkpoint. Not collective.
+
+        Args:
+            path: Path of the main file.
+            now: Whether every rank removes them at once. Otherwise rank 0 decides, and other disks follow at the next save or
+                :meth:`sweep`: callbacks that rank a metric of their own may keep different checkpoints on each rank.
+        """
+        self._committed.discard(self.paths.here(path))
+        if now:
+            self._follow([(str(path), replica_files.saves(self.paths.here(path)))], None)
+        elif self.ranks.global_rank == 0:
+            self._removed.append((str(path), replica_files.remove(path)))
+
+    def sweep(self) -> None:
+        """Remove from all disks what rank 0 has removed since the last save. Collective."""
+        self.wait()
+        lists = self.writers().gather(self._take_removed())
+        self._follow(lists[min(lists)], None)
+
+    def _take_removed(self) -> list[tuple[str, list[str]]]:
+        removed, self._removed = self._removed, []
+        return removed
+
+    def _follow(self, removed: list[tuple[str, list[str]]], written: str | None) -> None:
+        for named, tags in removed:
+            path = self.paths.here(named)
+            with warns_on_error(f"files of {path} cannot be removed"):
+                replica_files.remove(path, tags, keep_folder=path == written)
+                if self.remove_more is not None:
+                    self.remove_more(path)
+
+
+@contextmanager
+def warns_on_error(what: str) -> Iterator[None]:
+    """Turn the error of a removal into a warning: nothing is lost, and other ranks would wait for one that raises."""
+    try:
+        yield
+    except OSError as error:
+        warnings.warn(f"{what}: {first_line(error)}", stacklevel=1)
+
+
+def _attempt(action: Callable[[], object]) -> Callable[[], None]:
+    """Run an action now. Return a function that raises its error, if any, so that all ranks can learn of it later."""
+    errors: list[Exception] = []
+    try:
+        action()
+    except Exception as error:
+        errors.append(error)
+
+    def outcome() -> None:
+        if errors:
+            raise errors.pop()
+
+    return outcome
+
+
+def stamped(state: State, tag: str) -> State:
+    """The contents of a rank's file, with the name of its save and its format."""
+    return {**state, STAMP: {"save": tag, "format": FORMAT}}

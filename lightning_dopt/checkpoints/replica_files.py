@@ -1,0 +1,205 @@
+"""The files of replicas next to an ordinary checkpoint.
+
+``epoch=3.ckpt`` is an ordinary Lightning checkpoint with the consensus model. ``epoch=3.ckpt.replicas/<tag>/`` holds one
+checkpoint per rank, without the tensors that another file on its disk has (:mod:`.references`). The main file names its tag
+and is written last, atomically; older tags are removed only then. So a kill at any moment leaves either the previous
+checkpoint or the new one complete. The functions here act on the disk that this rank sees, and other ranks may remove the
+same files at the same time.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import tempfile
+import uuid
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import fsspec
+import torch
+
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.lightning import CheckpointIO
+from lightning_dopt.checkpoints import whole_files
+
+_SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
+_RUN = 5  # the first digits are equal for all saves of a run
+KEY = "lightning_dopt"
+"""Entry of the main checkpoint that points to the replicas' files."""
+
+
+def new_run() -> str:
+    """A name that distinguishes the saves of one fit from those of others."""
+    return uuid.uuid4().hex[:8]  # not from a generator that users seed
+
+
+def new_tag(global_step: int, run: str | None = None) -> str:
+    """A folder name for the replicas of one save (of the fit ``run``)."""
+    return f"step={global_step}-{run or new_run()}"
+
+
+def folder(path: str | os.PathLike[str], tag: str) -> str:
+    """The folder of the replicas' files of the checkpoint at ``path`` (links are followed)."""
+    return f"{resolve(path)}.replicas/{tag}"
+
+
+def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
+    """The file of one replica."""
+    return f"{folder(path, tag)}/{rank:05d}-of-{size:05d}.ckpt"
+
+
+@contextmanager
+def local(path: Any) -> Iterator[Any]:
+    """Within the block, a local path of a file: the file itself, or a copy if ``path`` is a web address.
+
+    torch's own downloads are cached by the last part of the address, which is the same for all runs.
+    """
+    if not str(path).startswith(("http://", "https://")):
+        yield path
+        return
+    with tempfile.TemporaryDirectory() as folder_, fsspec.open(str(path), "rb") as there:
+        copy = os.path.join(folder_, "copy.ckpt")
+        with open(copy, "wb") as here:
+            shutil.copyfileobj(there, here)
+        yield copy
+
+
+def saves(path: str | os.PathLike[str]) -> list[str]:
+    """The tags of the saves that have a folder for the checkpoint at ``path``; the user's own files there are left out."""
+    return [name for name in whole_files.names(f"{path}.replicas") if _SAVE.fullmatch(name)]
+
+
+def announce(path: str | os.PathLike[str]) -> None:
+    """Create the folder for the saves of a checkpoint, before any rank writes a file.
+
+    A node with files of a checkpoint of which the first node has no such folder can then tell that the first node has lost it.
+    """
+    if whole_files.is_local(path):
+        with suppress(OSError):  # writing the file will say why
+            os.makedirs(f"{resolve(path)}.replicas", exist_ok=True)
+
+
+class Saves:
+    """Names the saves of one run, and removes older ones of this run and of runs that it continues.
+
+    Other files in the same folder stay: those of another run that saves under the same name, or the user's.
+    """
+
+    def __init__(self) -> None:
+        self._run, self._count = new_run()[:_RUN], 0
+        self._known = {self._run}
+        self._latest: dict[str, str] = {}
+
+    def new(self, global_step: int) -> str:
+        """The folder name of the next save; all ranks use that of rank 0."""
+        self._count += 1
+        return f"step={global_step}-{self._run}{self._count % 4096:03x}"
+
+    def continues(self, path: str | os.PathLike[str], tag: str) -> None:
+        """Note that this run continues from a save."""
+        self._known.add(_parsed(tag)[1][:_RUN])
+        self._latest[resolve(path)] = tag
+
+    def keep_latest(self, path: str | os.PathLike[str], tag: str, io: CheckpointIO) -> None:
+        """Remove all saves of these runs for a checkpoint except ``tag``, after ``io`` was given the main file.
+
+        If ``io`` writes in the background, the save before it stays, too.
+        """
+        in_background = whole_files.direct(io) is not io
+        kept = {tag, self._latest.get(resolve(path))} if in_background else {tag}
+        self.continues(path, tag)  # rank 0 has named the run
+        for name in saves(resolve(path)):
+            if name not in kept and _parsed(name)[1][:_RUN] in self._known:
+                whole_files.discard(folder(path, name))
+
+
+def prune_before(path: str | os.PathLike[str], tag: str) -> None:
+    """Remove the replicas of saves before ``tag``: of other fits, and of earlier steps of the same fit."""
+    step, run = _parsed(tag)
+    for name in saves(resolve(path)):
+        other_step, other_run = _parsed(name)
+        if other_run != run or other_step < step:
+            whole_files.discard(folder(path, name))
+
+
+def remove(path: str | os.PathLike[str], tags: Collection[str] | None = None, keep_folder: bool = False) -> list[str]:
+    """Remove the replicas' files of a checkpoint, and their folder if it has no other files.
+
+    Args:
+        path: Path of the main file.
+        tags: The saves to remove; ``None`` means all.
+        keep_folder: Whether the folder stays, because other ranks write into it.
+
+    Returns:
+        The tags of the saves that were removed.
+    """
+    removed = [name for name in saves(path) if tags is None or name in tags]
+    for name in removed:
+        whole_files.discard(f"{path}.replicas/{name}")
+    if not keep_folder:
+        whole_files.discard_if_empty(f"{path}.replicas")
+    return removed
+
+
+def pointer(tag: str, size: int, plan: str, means: list[float] | None = None, **more: Any) -> dict[str, Any]:
+    """The entry of the main file about the replicas; with ``means``, the weights of a mean that it does not hold itself."""
+    entry = {"format": FORMAT, "replicas": tag, "world_size": size, "plan": plan}
+    return entry | ({"means": means} if means is not None else {}) | more
+
+
+@contextmanager
+def same_format(path: Any, entry: dict[str, Any]) -> Iterator[None]:
+    """Within the block, errors for missing entries say that another version has written the checkpoint.
+
+    Raises:
+        ValueError: the format is newer than this version, or an entry is missing.
+    """
+    if entry.get("format", FORMAT) > FORMAT:
+        raise ValueError(f"{path} was written by a newer lightning_dopt: update this one to resume from it")
+    try:
+        yield
+    except KeyError as error:
+        raise ValueError(
+            f"{path} has no entry {error}: it was written by another version of lightning_dopt, with which it can be resumed"
+        ) from error
+
+
+def mean(states: Iterable[dict[str, Any]], weights: list[float]) -> dict[str, Any]:
+    """The weighted mean of the replicas' state dicts; other values than floating point tensors are those of the first.
+
+    Variances of BatchNorm follow the law of total variance.
+    """
+    total: dict[str, Any] = {}
+    for state, weight in zip(states, weights, strict=True):
+        for name, value in _moments(state, 1.0).items():
+            if name not in total or not (torch.is_tensor(value) and value.is_floating_point()):
+                floating = torch.is_tensor(value) and value.is_floating_point()
+                total.setdefault(name, value.double() * weight if floating else value)
+            else:
+                total[name] += value.double() * weight
+        dtypes = {name: value.dtype for name, value in state.items() if torch.is_tensor(value)}
+    total = _moments(total, -1.0)
+    return {name: value.to(dtypes[name]) if name in dtypes else value for name, value in total.items()}
+
+
+def _moments(state: dict[str, Any], sign: float) -> dict[str, Any]:
+    """A state dict with ``var + sign mean^2`` in place of each running variance."""
+    changed = dict(state)
+    for name in state:
+        mean_name = name[: -len("var")] + "mean"
+        if name.endswith("running_var") and mean_name in state:
+            changed[name] = (state[name].double() + sign * state[mean_name].double().square()).clamp(min=0.0)
+    return changed
+
+
+def _parsed(tag: str) -> tuple[int, str]:
+    step, _, run = tag.removeprefix("step=").partition("-")
+    return int(step), run
+
+
+def resolve(path: str | os.PathLike[str]) -> str:
+    """A local path with ``~`` and links followed; an address as it is."""
+    return whole_files.real(path) if whole_files.is_local(path) else str(path)

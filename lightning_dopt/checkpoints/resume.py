@@ -1,0 +1,309 @@
+"""Exact resume: the data position and the random state, which Lightning's checkpoints lack."""
+
+from __future__ import annotations
+
+from itertools import repeat
+from typing import Any
+
+import torch
+
+from lightning_dopt._utils.tensors import local
+from lightning_dopt.lightning import Trainer, TrainerFn
+from lightning_dopt.checkpoints import _private_loops as loops
+from lightning_dopt.checkpoints.resumable_loader import (
+    LoaderPass,
+    ResumableLoader,
+    SeededLoader,
+    Start,
+    draw,
+    is_stateful,
+)
+from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+
+SECRET = "secret"
+"""Entry of a callback's state that only the checkpoint of its own rank holds."""
+
+
+class ExactResume:
+    """The state that a strategy adds to its checkpoints, so that a resumed run equals the uninterrupted one bit for bit.
+
+    The state holds the global random generators, the generators at the start of the epoch's loading, the number of
+    batches used in the epoch, and, while gradients accumulate, these gradients. On resume the batches of the epoch are
+    loaded again and dropped, which takes as long as loading them took. Loaders with a ``state_dict`` (torchdata's
+    ``StatefulDataLoader``) restore their position themselves.
+
+    Validation within ``fit`` does not change the random generators: a checkpoint written in ``on_train_batch_end`` comes
+    before the validation after this batch, which Lightning does not repeat.
+
+    A checkpoint of the last batch or of the end of an epoch resumes with the start of the next epoch. If ``max_steps`` or
+    an early stop ended the epoch, it resumes with the rest of this epoch.
+
+    Not covered: generators inside data sets, samplers or modules; numbers drawn by hooks between the save and the next
+    batch; data sets that draw on an accelerator; a batch interrupted by an exception, which is repeated with other
+    numbers; schedulers that follow a metric across the end of an epoch, because Lightning does not save the metric.
+
+    A strategy calls these methods from its hooks of the same name, `wrap` from ``process_dataloader``, `save_state` from
+    ``save_checkpoint`` and `load_state` from ``load_checkpoint``.
+    """
+
+    def __init__(self) -> None:
+        self._trainer: Trainer | None = None
+        self._epoch: int | None = None
+        self._starts: dict[int, torch.Tensor] = {}
+        self._pending: dict[str, Any] | None = None
+        self._held: dict[str, Any] | None = None
+        self._final: dict[str, Any] | None = None
+
+    def wrap(self, loader: object, trainer: Trainer) -> object:
+        """Wrap a loader in ``fit`` so that its passes can be repeated, unless it is stateful."""
+        if trainer.state.fn != TrainerFn.FITTING or is_stateful(loader):
+            return loader
+        self._trainer = trainer
+        if not trainer.training:
+            return SeededLoader(loader, _unnoticed)
+        self._final = None
+        return ResumableLoader(loader, self._start)
+
+    def save_state(self, trainer: Trainer) -> dict[str, Any]:
+        """The present state; after ``fit``, that of its end.
+
+        Returns:
+            Tensors, numbers, lists and dictionaries only, as ``torch.load(weights_only=True)`` requires. About 20 kB,
+            plus the gradients while they accumulate (with manual optimization: all that exist).
+        """
+        if self._final is not None:
+            return self._final
+        epoch, batches, ended = _last_epoch(trainer), _used(trainer), _ended(trainer)
+        if epoch and self._epoch == epoch - 1 and not batches:
+            epoch, ended = epoch - 1, True  # no loader has started the new epoch
+        return {
+            "rng": self._held if self._held is not None else rng_state(),
+            "epoch": epoch,
+            "starts": dict(self._starts),
+            "batches": batches,
+            "ended": ended,
+            "loaders": [loader.state_dict() for loader in _stateful(trainer)],
+            "gradients": _open_gradients(trainer),
+        }
+
+    def load_state(self, state: dict[str, Any], checkpoint: dict[str, Any]) -> None:
+        """Keep a state of `save_state` for `on_train_start`, and correct the counters in ``checkpoint["loops"]``.
+
+        Call it before Lightning restores ``checkpoint``, which must be the one that ``state`` was saved with.
+        """
+        self._pending, self._final = state, None
+        _settle_counters(checkpoint["loops"]["fit_loop"], state)
+
+    def on_train_start(self, trainer: Trainer) -> None:
+        """Restore the state of `load_state`, if any.
+
+        Raises:
+            RuntimeError: the training data has changed: other loaders, or fewer batches.
+        """
+        self._final = None
+        state, self._pending = self._pending, None
+        if state is None:
+            return
+        set_rng_state(state["rng"])
+        _settle_loops(trainer, state)
+        self._restore_loading(trainer, state)
+        parameters = dict(trainer.lightning_module.named_parameters())
+        for name, gradient in state["gradients"].items():
+            _set_gradient(parameters[name], gradient)
+
+    def on_train_end(self, trainer: Trainer) -> None:
+        """Keep the state for checkpoints saved after ``fit``, when there are no loaders."""
+        self._final = self.save_state(trainer)
+
+    def on_validation_start(self, trainer: Trainer) -> None:
+        """Keep the state of the random generators, within ``fit``."""
+        if trainer.state.fn == TrainerFn.FITTING:
+            self._held = rng_state()
+
+    def on_validation_end(self) -> None:
+        """Restore the random generators to their state at `on_validation_start`."""
+        if self._held is not None:
+            set_rng_state(self._held)
+            self._held = None
+
+    def teardown(self) -> None:
+        """Drop references to the trainer, and the state of an interrupted validation."""
+        self._trainer = self._held = None
+
+    def _start(self, loader: SeededLoader) -> Start:
+        loaders = loops.training_loaders(self._trainer) if self._trainer is not None else None
+        if self._trainer is None or loaders is None:
+            return _unnoticed(loader)  # the user reads the data after training
+        places = [i for i, other in enumerate(loaders) if other is loader]
+        if not places:
+            return _unnoticed(loader)  # Lightning may set up validation in the stage "training"
+        place, epoch = places[0], _coming_epoch(self._trainer)
+        if epoch != self._epoch:
+            self._epoch, self._starts = epoch, {}
+        if place not in self._starts:
+            self._starts[place] = torch.get_rng_state()
+            draw()  # one number per loader and epoch, as an ordinary DataLoader takes
+        loops.set_sampler_epoch(loader, epoch)
+        return epoch, self._starts[place]
+
+    def _restore_loading(self, trainer: Trainer, state: dict[str, Any]) -> None:
+        same_epoch = state["epoch"] == _coming_epoch(trainer)
+        again = same_epoch and not state["ended"]
+        self._epoch, self._starts = (state["epoch"], dict(state["starts"])) if same_epoch else (None, {})
+        loaders = _stateful(trainer)
+        if again and len(loaders) != len(state["loaders"]):
+            raise RuntimeError(
+                f"{len(loaders)} training loaders can be resumed, but the checkpoint was saved with {len(state['loaders'])}"
+            )
+        for loader, saved in zip(loaders, state["loaders"], strict=False):  # a tuner saves before there are any
+            if type(loader) is ResumableLoader:
+                loader.restart()
+                loader.load_state_dict(saved, again)
+            elif again:  # Lightning misses this if configure_optimizers asked for the number of batches
+                loader.load_state_dict(saved)
+        loops.begin_pass(trainer)
+        if again:
+            _repeat(trainer, state["batches"])
+        if loops.ahead(trainer):  # loaders of unknown length are fetched one batch ahead
+            loops.replace_ahead(trainer, [loops.next_batch(trainer)])
+        if same_epoch:
+            set_rng_state(state["rng"])  # stateful loaders may draw when they begin; in a new epoch they should
+
+
+def ordinary(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Remove the states of `ResumableLoader` from a copy of a checkpoint, so that any Trainer can load it, and secrets.
+
+    Lightning refuses a checkpoint with more loader states than there are stateful loaders.
+    """
+    fit = checkpoint["loops"]["fit_loop"]
+    states = [s for s in fit["state_dict"].get("combined_loader", ()) if not ResumableLoader.wrote(s)]
+    kept = {name: value for name, value in fit["state_dict"].items() if name != "combined_loader"}
+    kept |= {"combined_loader": states} if states else {}
+    loops = {**checkpoint["loops"], "fit_loop": {**fit, "state_dict": kept}}
+    callbacks = {name: _without_secret(state) for name, state in checkpoint.get("callbacks", {}).items()}
+    return {**checkpoint, "loops": loops, "callbacks": callbacks}
+
+
+def _without_secret(state: Any) -> Any:
+    return {k: v for k, v in state.items() if k != SECRET} if isinstance(state, dict) and SECRET in state else state
+
+
+def _repeat(trainer: Trainer, batches: int) -> None:
+    """Load ``batches`` combined batches again and drop them, except from stateful loaders."""
+    passes = loops.passes(trainer)
+    # Stateful loaders are at their position already, and must not advance.
+    loops.set_passes(trainer, [one if isinstance(one, LoaderPass) else repeat(None) for one in passes])
+    for done in range(batches):
+        try:
+            loops.next_of_passes(trainer)
+        except StopIteration:
+            raise RuntimeError(
+                f"the training data ended after {done} batches, but the checkpoint was saved after {batches} of its epoch:"
+                " resume with the same data, batch size and number of processes"
+            ) from None
+    repeated = zip(loops.passes(trainer), passes, strict=True)
+    loops.set_passes(trainer, [new if isinstance(new, LoaderPass) else old for new, old in repeated])
+
+
+def _last_epoch(trainer: Trainer) -> int | None:
+    """The epoch of the last batch, counted from 0; None before the first."""
+    begun: int = trainer.fit_loop.epoch_progress.current.started  # type: ignore[attr-defined]
+    return begun - 1 if begun else None
+
+
+def _coming_epoch(trainer: Trainer) -> int:
+    """The current or next epoch, counted from 0."""
+    return trainer.fit_loop.epoch_progress.current.processed  # type: ignore[attr-defined]
+
+
+def _used(trainer: Trainer) -> int:
+    """The number of combined batches used in this epoch: those fetched, except waiting and current ones."""
+    fetched = loops.fetched(trainer)
+    return fetched - loops.ahead(trainer) - _in_work(trainer) if fetched is not None else 0
+
+
+def _in_work(trainer: Trainer) -> int:
+    if loops.step_fetches(trainer):
+        return 0
+    progress: Any = trainer.fit_loop.epoch_loop.batch_progress.current
+    return int(progress.ready - progress.processed)
+
+
+def _ended(trainer: Trainer) -> bool:
+    """Whether training has used all batches that it needs of the epoch."""
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    counts: Any = progress.current
+    skipped = counts.started < counts.processed  # on_train_batch_start returned -1
+    return (loops.exhausted(trainer) or progress.is_last_batch or skipped) and not _in_work(trainer)
+
+
+def _stateful(trainer: Trainer) -> list[Any]:
+    return [loader for loader in loops.training_loaders(trainer) or () if is_stateful(loader)]
+
+
+def _open_gradients(trainer: Trainer) -> dict[str, torch.Tensor]:
+    """Gradients that the next batch is added to; with manual optimization all, because only the user knows."""
+    module = trainer.lightning_module
+    if module.automatic_optimization and not loops.accumulates(trainer):
+        return {}
+    if not module.automatic_optimization and trainer.training and loops.validates_next(trainer):
+        return {}  # Lightning clears them for the next validation, which a resumed run skips
+    return {name: local(p.grad.detach()) for name, p in module.named_parameters() if p.grad is not None}
+
+
+def _set_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+    if hasattr(parameter, "to_local"):
+        parameter.grad = torch.zeros_like(parameter)
+        local(parameter.grad).copy_(gradient)
+    else:
+        parameter.grad = gradient.to(parameter.device)
+
+
+def _unnoticed(loader: SeededLoader) -> Start:
+    return object(), torch.get_rng_state()  # a new object equals no epoch, so each pass is a first one
+
+
+def _settle_counters(saved: dict[str, Any], state: dict[str, Any]) -> None:
+    """Count the current batch as not started, a skipped one as done, and an epoch that was stopped early as unfinished."""
+    epochs = saved["epoch_progress"]
+    current, total = (saved["epoch_loop.batch_progress"][name] for name in ("current", "total"))
+    if current["processed"] < current["ready"]:
+        total["ready"] -= current["ready"] - current["completed"]
+        current["ready"] = current["started"] = current["processed"] = current["completed"]
+    for name in ("started", "processed", "completed"):  # Lightning compares the totals to find where it stopped
+        total[name] = total["ready"] - (current["ready"] - current[name])
+    if state["epoch"] is not None and not state["ended"] and epochs["current"]["processed"] > state["epoch"]:
+        for counts in (epochs["current"], epochs["total"]):
+            counts["processed"] = counts["completed"] = state["epoch"]
+
+
+def _settle_loops(trainer: Trainer, state: dict[str, Any]) -> None:
+    """Let the loops continue where the checkpoint was taken, in cases where Lightning's own counters do not."""
+    staged = loops.has_stages(trainer)
+    if state["epoch"] is None:
+        return
+    begins_next = _coming_epoch(trainer) > state["epoch"] or not (staged or loops.validation_unfinished(trainer))
+    if state["ended"] and begins_next:
+        _settle_before_epoch(trainer, state["epoch"] + 1)
+    elif not staged:
+        loops.forget_restart_of_epochs(trainer)
+        trainer.fit_loop.epoch_progress.total.reset_on_restart()
+        batches: Any = trainer.fit_loop.epoch_loop.batch_progress
+        for counts in (batches.current, batches.total):
+            counts.completed = counts.processed
+
+
+def _settle_before_epoch(trainer: Trainer, epoch: int) -> None:
+    """Let the loops start with a new epoch, ``epoch``, counted from 0.
+
+    With ``max_steps`` Lightning would continue the finished epoch. After a checkpoint of its last ``on_train_batch_end`` it
+    would count one epoch less as started than as finished, which breaks the next resume.
+    """
+    loops.forget_restart(trainer)
+    progress: Any = trainer.fit_loop.epoch_progress
+    for epochs in (progress.current, progress.total):
+        epochs.ready = epochs.started = epochs.processed = epochs.completed = epoch
+    batches: Any = trainer.fit_loop.epoch_loop.batch_progress
+    if batches.total.completed < batches.total.processed:
+        batches.total.completed = batches.total.processed
+        loops.count_one_more_step(trainer)

@@ -1,0 +1,346 @@
+"""Checkpoint files that are complete or absent, with checksums that are compared when they are read."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import re
+import shutil
+import sys
+import tempfile
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any
+
+import torch
+
+from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
+from lightning_dopt.checkpoints import addresses
+
+_SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
+"""The names that torch and Lightning give to the files of a checkpoint that is a folder."""
+_OF_ONE_SAVE = re.compile(r".*\.replicas/step=[^/]*/[^/]*|.*\.part")
+"""Names under which no file of an earlier save is."""
+_CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
+"""The errors by which network mounts say that they have no ``fsync``."""
+
+
+class WholeFiles(TorchCheckpointIO):
+    """Writes Lightning's checkpoint files under a temporary name in the same folder, and renames them when they are on disk.
+
+    Lightning writes to the folder for temporary files and moves the result. If that is another file system, as on most
+    clusters, this copies over the old file, and a kill during the copy leaves neither the old nor the new one. At an
+    address it does not report a write that is denied.
+    """
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
+        """Write a file. A function as ``storage_options`` runs in place of that, in the thread of a plugin around this one.
+
+        Raises:
+            OSError: the disk is full or cannot be written; the old file stays.
+        """
+        if callable(storage_options):
+            storage_options()
+        elif storage_options is not None:
+            super().save_checkpoint(checkpoint, path, storage_options)
+        elif is_local(path):
+            replace(path, lambda part: _write(checkpoint, part))
+        else:
+            with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
+                _write(checkpoint, file := os.path.join(folder, "copy.ckpt"))
+                if _OF_ONE_SAVE.fullmatch(str(path)):
+                    addresses.upload(file, str(path))
+                else:
+                    replace(path, lambda part: addresses.upload(file, part))
+
+    def load_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Read a file.
+
+        Raises:
+            ValueError: the file has changed since it was written.
+        """
+        if is_local(path):
+            refuse_changed(real(path))
+            return super().load_checkpoint(real(path), *args, **kwargs)
+        with tempfile.TemporaryDirectory() as folder:  # downloaded once, for the checksums and for torch
+            return self.load_checkpoint(download(str(path), os.path.join(folder, "copy.ckpt")), *args, **kwargs)
+
+
+class WritesWholeFiles:
+    """A strategy that uses :class:`WholeFiles` unless the user has chosen a ``CheckpointIO``."""
+
+    _checkpoint_io: CheckpointIO | None
+
+    @property
+    def checkpoint_io(self) -> CheckpointIO:
+        """Writes and reads checkpoints."""
+        if self._checkpoint_io is None:
+            self._checkpoint_io = WholeFiles()
+        elif isinstance(self._checkpoint_io, AsyncCheckpointIO):
+            self._checkpoint_io.checkpoint_io = WholeFiles()  # has no effect if the user has chosen what it wraps
+        return self._checkpoint_io
+
+    @checkpoint_io.setter
+    def checkpoint_io(self, io: CheckpointIO) -> None:
+        self._checkpoint_io = io
+
+
+def direct(io: CheckpointIO) -> CheckpointIO:
+    """The plugin that writes before it returns: ``io``, or the one it wraps if it writes in the background."""
+    return io.checkpoint_io if isinstance(io, AsyncCheckpointIO) and io.checkpoint_io is not None else io
+
+
+def keeps_everything(io: CheckpointIO) -> bool:
+    """Whether a plugin is known to write a checkpoint as it is given. A custom one may drop or convert tensors."""
+    return type(direct(io)) in (WholeFiles, TorchCheckpointIO) and (direct(io) is io or type(io) is AsyncCheckpointIO)
+
+
+class Witness:
+    """Notices that a custom plugin has returned without writing, as Lightning's does if it is denied.
+
+    A plugin may store files under other names or elsewhere. So it is trusted until one has appeared at the path that it was given.
+    """
+
+    def __init__(self) -> None:
+        self._at_paths = False
+
+    def watch(self, io: CheckpointIO, path: Any, write: Callable[[], None]) -> None:
+        """Call ``write``, which lets ``io`` write to ``path``.
+
+        Raises:
+            OSError: the file there is missing, cut short, or the old one.
+        """
+        if type(io) is WholeFiles or direct(io) is not io:
+            return write()
+        before = addresses.info(path)
+        write()
+        after, plain = addresses.info(path), type(io) is TorchCheckpointIO
+        written, is_file = after is not None, after is not None and after["type"] == "file"
+        if is_file and after is not None:
+            has_times = bool(after.keys() - {"name", "size", "type"})
+            written = not (has_times and after == before) and (not plain or addresses.is_whole(str(path)))
+        if not written and (self._at_paths or plain or is_file):
+            raise OSError(
+                f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
+            )
+        self._at_paths |= written
+        return None
+
+
+def finish(io: CheckpointIO) -> None:
+    """Wait until ``io`` has written all files in the background, so that older files can be removed.
+
+    Raises:
+        OSError: a file could not be written.
+    """
+    if direct(io) is not io:
+        io.teardown()
+        AsyncCheckpointIO.__init__(io, direct(io))  # type: ignore[arg-type]  # Lightning 2.4 starts no new thread
+
+
+def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
+    """Replace a file atomically: ``write`` creates it under a temporary name, then it is renamed.
+
+    Args:
+        path: A local path, with links followed, or an address that fsspec knows.
+        write: Called with the temporary name.
+    """
+    if not is_local(path):
+        part = f"{path}.part"
+        # After a kill it is the only whole copy, and is about to be overwritten.
+        if addresses.surviving(str(path)) == part:
+            addresses.copy(part, str(path))
+        write(part)
+        addresses.copy(part, str(path))
+        with suppress(OSError):  # the next save replaces it
+            addresses.remove(part)
+        return
+    with _staged(path, write):
+        pass
+
+
+def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> AbstractContextManager[None]:
+    """Write a local checkpoint under a temporary name now; it replaces ``path`` after the block, unless that raises."""
+    return _staged(path, lambda part: _write(checkpoint, part))
+
+
+@contextmanager
+def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Iterator[None]:
+    target = real(path)
+    folder, part = os.path.dirname(target), f"{target}.part"
+    os.makedirs(folder, exist_ok=True)
+    try:
+        write(part)
+        to_disk(part)  # before the rename, or a power cut could leave the name without contents
+        yield
+        os.replace(part, target)
+    except BaseException:  # also Ctrl-C
+        if os.path.exists(part):
+            os.remove(part)
+        raise
+    to_disk(folder)  # makes the new name durable
+
+
+def exchange(part: str, path: str | os.PathLike[str]) -> None:
+    """Replace the file or folder at ``path`` by a complete one, and then remove the old one.
+
+    If the file system cannot exchange folders atomically, the old one is renamed first; :func:`latest` finds it.
+
+    Raises:
+        IsADirectoryError: ``path`` is a folder with files that do not belong to a checkpoint.
+    """
+    target = real(path)
+    before = f"{target}.before"
+    folders = os.path.isdir(part) or os.path.isdir(target)
+    foreign = [n for n in os.listdir(target) if not _SHARDED.fullmatch(n)] if os.path.isdir(target) else []
+    if foreign:
+        raise IsADirectoryError(f"{path} has other files, such as {foreign[0]!r}: the checkpoint is at {part}")
+    for folder, _, files in os.walk(part):
+        for name in files:
+            to_disk(os.path.join(folder, name))
+        to_disk(folder)
+    if not (folders and os.path.exists(target)):
+        os.replace(part, target)
+    elif not _swap(part, target):
+        remove(before)
+        os.replace(target, before)
+        os.replace(part, target)
+    to_disk(os.path.dirname(target))
+    remove(before)
+    remove(part)
+
+
+def _swap(one: str, other: str) -> bool:
+    """Exchange two names atomically; False if the system cannot (Linux can, with most file systems)."""
+    swap = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
+    here, exchanged = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
+    return swap is not None and swap(here, os.fsencode(one), here, os.fsencode(other), exchanged) == 0
+
+
+def latest(path: Any) -> Any:
+    """``path``, or the old version if the process was killed while :func:`exchange` replaced it."""
+    before = f"{real(path)}.before"
+    return before if not os.path.exists(real(path)) and os.path.exists(before) else path
+
+
+def remove(path: str) -> None:
+    """Remove a file or a folder, if it exists."""
+    if os.path.isdir(path):
+        shutil.rmtree(path)
+    elif os.path.exists(path):
+        os.remove(path)
+
+
+def to_disk(path: str | os.PathLike[str]) -> None:
+    """Write a file, or the names in a folder, from the system's cache to the disk."""
+    windows = sys.platform == "win32"  # which opens no folders, and syncs only what is open for writing
+    if windows and os.path.isdir(path):
+        return
+    descriptor = os.open(path, os.O_RDWR if windows else os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def refuse_changed(path: str | os.PathLike[str]) -> None:
+    """Compare the checksums in a file, which torch writes but does not read.
+
+    Raises:
+        ValueError: a checksum is wrong.
+    """
+    with open(path, "rb") as file:
+        first = file.read(2)
+    if not first:
+        raise ValueError("it is empty")
+    if not zipfile.is_zipfile(path):
+        if first == b"PK":
+            raise ValueError("its end is missing")
+        return  # the old format has no checksums
+    with zipfile.ZipFile(path) as parts:
+        if not any(part.CRC for part in parts.infolist()):
+            return  # written with torch.serialization.set_crc32_options(False)
+        try:
+            changed = parts.testzip()
+        except (zipfile.BadZipFile, EOFError) as error:
+            changed = str(error)
+    if changed is not None:
+        raise ValueError(f"it has changed since it was written (checksum of {changed}); use another checkpoint")
+
+
+def _write(checkpoint: dict[str, Any], path: str) -> None:
+    try:
+        with open(path, "wb") as file:
+            torch.save(checkpoint, file)
+    except RuntimeError as error:  # torch raises this on a full disk
+        reason = error.__context__
+        while reason is not None and not isinstance(reason, OSError):
+            reason = reason.__context__
+        if reason is None:
+            raise
+        raise OSError(reason.errno, f"{os.strerror(reason.errno or 0)}: {path} is not written") from error
+
+
+def is_local(path: str | os.PathLike[str]) -> bool:
+    """Whether a path is no fsspec address."""
+    return "://" not in str(path)
+
+
+def real(path: str | os.PathLike[str]) -> str:
+    """A local path with ``~`` and links followed."""
+    return os.path.realpath(os.path.expanduser(path))
+
+
+def exists(path: str | os.PathLike[str]) -> bool:
+    """Whether there is a file or folder at a path or address."""
+    return addresses.info(path) is not None
+
+
+def touch(path: str) -> None:
+    """Create an empty file at a path or address, with its folder."""
+    fs, inner = addresses.uncached(path)
+    fs.makedirs(inner.rpartition("/")[0], exist_ok=True)
+    fs.pipe_file(inner, b"")
+
+
+def names(folder: str | os.PathLike[str]) -> list[str]:
+    """The names in a folder at a path or address; none if there is no such folder."""
+    fs, inner = addresses.uncached(folder)
+    try:
+        entries = [str(entry).rstrip("/") for entry in fs.ls(inner, detail=False)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return sorted(os.path.basename(entry) for entry in entries if entry != inner.rstrip("/"))
+
+
+def discard(folder: str) -> None:
+    """Remove a folder at a path or address. Other ranks may remove it at the same time."""
+    if is_local(folder):
+        shutil.rmtree(os.path.expanduser(folder), ignore_errors=True)
+        return
+    fs, inner = addresses.uncached(folder)
+    for name in names(folder):
+        with suppress(FileNotFoundError):
+            fs.rm(f"{inner}/{name}", recursive=True)
+    discard_if_empty(folder)
+
+
+def discard_if_empty(folder: str) -> None:
+    """Remove a folder at a path or address, unless it has files or is a link."""
+    fs, inner = addresses.uncached(folder)
+    with suppress(OSError):
+        if fs.isdir(inner) and not names(folder):  # buckets have no empty folders
+            fs.rmdir(inner)
+
+
+def download(address: str, path: str) -> str:
+    """Copy a file from an address to a local path, and return this path."""
+    fs, inner = addresses.uncached(addresses.surviving(address))
+    with fs.open(inner, "rb") as there, open(path, "wb") as here:
+        shutil.copyfileobj(there, here, 2**24)
+    return path

@@ -1,0 +1,123 @@
+"""Load an exported LoRA adapter into its base model, and merge the two."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from lightning_dopt.export import causal_lm
+from lightning_dopt.files import first_line
+
+CONFIG = "adapter_config.json"
+TRAINING = "adapter_training.json"
+"""What ``peft`` does not record: type, quantization and checksum of the base model, stop tokens, and the model card's facts."""
+
+
+def write_training(about: Mapping[str, Any], folder: Path) -> None:
+    """Write :data:`TRAINING` from the description in a checkpoint."""
+    facts = {key: about[key] for key in ("start", "checksum", "stops", "card") if key in about}
+    if facts:
+        (folder / TRAINING).write_text(json.dumps(facts, indent=2) + "\n")
+
+
+def read_training(folder: Path) -> dict[str, Any]:
+    """Read :data:`TRAINING`. Adapters of other programs and of earlier releases have none."""
+    if not (folder / TRAINING).is_file():
+        return {}
+    return dict(json.loads((folder / TRAINING).read_bytes()))
+
+
+def base_name(folder: Path) -> str:
+    """Return the name or the folder of an adapter's base model."""
+    return str(json.loads((folder / CONFIG).read_bytes()).get("base_model_name_or_path"))
+
+
+def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> Any:
+    """Load an adapter into its base model, which gets the type and the quantization that it had in training.
+
+    Args:
+        folder: Has the adapter.
+        base: The base model, if it is not where the adapter says.
+        dequantize: Expand 4-bit matrices. They keep their rounding errors, which the adapter was trained with.
+
+    Raises:
+        ValueError: the base model is no causal language model, cannot be loaded, or does not fit.
+    """
+    import peft
+
+    task = json.loads((folder / CONFIG).read_bytes()).get("task_type")
+    if task != "CAUSAL_LM":
+        raise ValueError(
+            f"the adapter has the task_type {task}, not CAUSAL_LM: load it with peft, whose merge_and_unload() merges it"
+        )
+    name = base or base_name(folder)
+    training = read_training(folder)
+    start = training.get("start", {})
+    try:
+        model = causal_lm.load(name, dtype=start.get("dtype", "float32"), quantize=start.get("quantize"))
+    except (OSError, ValueError) as error:
+        raise ValueError(f"cannot load the base model {name}; name it with --base: {first_line(error)}") from error
+    if "checksum" in training and training["checksum"] != causal_lm.checksum(model):
+        warnings.warn(f"{name} has other weights than the adapter was trained on; --base names a model", stacklevel=1)
+    if training.get("stops"):
+        model.generation_config.eos_token_id = training["stops"]
+    if dequantize and getattr(model.config, "quantization_config", None):
+        _dequantize(model, name)
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out is set to")  # peft adapts it to each layer
+            warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated")  # in the code of peft
+            return peft.PeftModel.from_pretrained(model, str(folder), torch_device="cpu")
+    except RuntimeError as error:
+        raise ValueError(f"the adapter does not fit {name}: name its own base model with --base") from error
+
+
+def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the state dict and the description of a whole model, for an adapter as in :func:`load`."""
+    model = load(folder, base, dequantize=True).merge_and_unload()
+    vars(model).pop("peft_config", None)
+    source = tokenizer_source(folder, base)
+    files = causal_lm.tokenizer_files(source) + [str(file) for file in folder.glob("*processor_config.json")]
+    about = causal_lm.describe(model, causal_lm.load_tokenizer(source), prefix="", files=files)
+    about["card"] = {"base": base or base_name(folder), **read_training(folder).get("card", {}), "merged": True}
+    return model.state_dict(), about
+
+
+def tokenizer_source(folder: Path, base: str | None) -> str:
+    """Return the adapter's folder if it has a tokenizer, and else the base model."""
+    if (folder / "tokenizer_config.json").is_file():
+        return str(folder)
+    return base or base_name(folder)
+
+
+def _dequantize(model: Any, name: str) -> None:
+    """Put plain layers back. ``model.dequantize()`` would leave the matrices of GPT-2 transposed."""
+    if not getattr(model, "is_loaded_in_4bit", False):
+        raise ValueError(f"--merge: cannot undo the quantization of {name}; name the unquantized model with --base")
+    from bitsandbytes.functional import dequantize_4bit
+    from transformers.pytorch_utils import Conv1D
+
+    for path, layer in list(model.named_modules()):
+        scales = getattr(getattr(layer, "weight", None), "quant_state", None)
+        if scales is None:
+            continue
+        weight = dequantize_4bit(layer.weight.data, scales).to(model.dtype)
+        plain: Any
+        with torch.device("meta"):
+            if getattr(layer, "source_cls", None) is Conv1D:
+                plain = Conv1D(layer.out_features, layer.in_features)  # type: ignore[no-untyped-call]
+                weight = weight.T.contiguous()
+            else:
+                plain = nn.Linear(layer.in_features, layer.out_features)
+        plain.weight = nn.Parameter(weight)
+        plain.bias = layer.bias
+        parent, _, child = path.rpartition(".")
+        setattr(model.get_submodule(parent), child, plain)
+    for key in ("quantization_config", "_pre_quantization_dtype"):
+        vars(model.config).pop(key, None)

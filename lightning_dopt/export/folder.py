@@ -1,0 +1,152 @@
+"""Export a checkpoint into a folder, without losing what the folder holds."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from lightning_dopt.checkpoints import addresses, shard_folders
+from lightning_dopt.checkpoints.rank_files import UNFINISHED
+from lightning_dopt.export import adapters, card, causal_lm, formats
+from lightning_dopt.export.mean_model import mean_checkpoint
+from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.sites.model import may_be_run, read_model
+from lightning_dopt.sites.status import NoRunError
+
+_BEHIND = "lightning_dopt.behind"
+
+_OF_A_MODEL = re.compile(
+    r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
+    r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map|adapter_training)\.json"
+)
+"""Files of an earlier model, which loaders would mix with those of the new one."""
+
+
+def export_checkpoint(
+    checkpoint: str | os.PathLike[str],
+    folder: str | os.PathLike[str],
+    *,
+    overwrite: bool = False,
+    trust: bool = False,
+    start: Callable[[], nn.Module] | None = None,
+    store_options: Mapping[str, Any] | None = None,
+    merge: bool = False,
+    base: str | None = None,
+) -> str:
+    """Write the mean model of a checkpoint, as ``dopt export`` does.
+
+    Args:
+        checkpoint: Checkpoint of any strategy: a file, the folder of a sharded checkpoint, or an address of fsspec. Or
+            the address of a run of sites.
+        folder: A local folder; it is created.
+        overwrite: Replace a model in the folder. Other files always stay.
+        trust: Also load a checkpoint with objects that may run code.
+        start: Creates the module with the weights that the run began with: for ``ZerothOrderStrategy(save="updates")``, and
+            for a run of sites whose store lacks the pretrained weights.
+        store_options: For a run of sites, as in :class:`~lightning_dopt.SiteStrategy`.
+        merge: Write a whole model in place of a LoRA adapter. ``checkpoint`` may then also be the folder of an adapter.
+        base: With ``merge``: the adapter's base model, if it has moved since training.
+
+    Returns:
+        A line that says what was written and how to load it.
+
+    Raises:
+        ValueError: the checkpoint cannot be exported.
+        OSError: a file is missing, or the folder holds a model already or cannot be written.
+    """
+    if "://" in str(folder):
+        raise ValueError(f"{folder}: must be a local folder; upload it afterwards")
+    if base is not None and not merge:
+        raise ValueError("--base: names the model that an adapter is merged into; add --merge")
+    target = Path(folder).expanduser()
+    if target.exists() and not target.is_dir():
+        raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
+    old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
+    _refuse_files(target, old, overwrite)
+    source = os.path.expanduser(checkpoint)
+    if os.path.isfile(os.path.join(source, adapters.CONFIG)):
+        if not merge or target.resolve() == Path(source).resolve():
+            raise ValueError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
+        saved = _merged(Path(source), base)
+    else:
+        saved = _read(source, trust, start, store_options)
+        if merge:
+            saved |= _without_adapter(saved, base)
+    if not saved["state_dict"]:
+        raise ValueError(f"{checkpoint} holds no weights")
+    target.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target, prefix=".export") as part:  # an error leaves the old model whole
+        code = formats.write(saved["state_dict"], saved.get(formats.KEY), Path(part))
+        new = {file.name for file in Path(part).iterdir()}
+        _refuse_files(target, {name for name in new if (target / name).exists()}, overwrite)
+        for name in new:
+            if Path(part, name).is_file():  # safetensors lets only the owner read its files
+                Path(part, name).chmod(target.stat().st_mode & 0o666)
+            os.replace(Path(part, name), target / name)
+    for name in old - new:
+        (target / name).unlink()
+    step = f" of step {saved['global_step']}" if "global_step" in saved else ""
+    if UNFINISHED in saved:
+        step += f" (its run had not finished: saved at {saved[UNFINISHED]})"
+    card.write(target, saved.get(formats.KEY) or {}, code, step)
+    step += saved.get(_BEHIND, "")
+    return f"{folder} has the model{step}; load it with {code.replace('FOLDER', repr(str(target)))}"
+
+
+def _merged(adapter: Path, base: str | None) -> dict[str, Any]:
+    with causal_lm.bars_on_terminals_only():
+        state, about = adapters.merged(adapter, base)
+    return {"state_dict": state, formats.KEY: about}
+
+
+def _without_adapter(saved: Mapping[str, Any], base: str | None) -> dict[str, Any]:
+    """Return the entries of a checkpoint that change when its adapter is merged; none if its model is whole."""
+    about = saved.get(formats.KEY)
+    if about is None and any(".lora_" in name for name in saved["state_dict"]):
+        raise ValueError("--merge: the checkpoint does not describe its adapter; see lightning_dopt.export.describe")
+    if about is None or about.get("kind") != "peft":
+        return {}
+    with tempfile.TemporaryDirectory() as adapter:
+        formats.write(saved["state_dict"], about, Path(adapter))
+        return _merged(Path(adapter), base)
+
+
+def _read(
+    path: str, trust: bool, start: Callable[[], nn.Module] | None, options: Mapping[str, Any] | None
+) -> dict[str, Any]:
+    """Read a checkpoint, or the model of a run of sites in the same form."""
+    if not may_be_run(path):
+        if "://" in path and not path.startswith(("http://", "https://")):  # a save may have failed halfway
+            path = addresses.surviving(shard_folders.surviving(path))
+        return mean_checkpoint(path, trust, start)
+    try:
+        model = read_model(path, options, start)
+    except (NoRunError, ImportError, TimeoutError) as error:  # in a bucket it may be a checkpoint, which fsspec reads
+        try:
+            return mean_checkpoint(path, trust, start)
+        except (ImportError, OSError):
+            raise error from None
+    about = {} if model["about"] is None else {formats.KEY: model["about"]}
+    facts = (model["about"] or {}).get("card", {})
+    if "data" in facts and not model["away"]:  # the card of a private run has no data, and gets no losses
+        facts["metrics"] = facts.get("metrics", {}) | last_losses(path, options)
+    if model["end"] is not None and model["run_step"] < model["end"]:
+        about[UNFINISHED] = f"step {model['step']} of {model['end']}"
+    if model["run_step"] > model["step"]:
+        about[_BEHIND] = f", although the run is at step {model['run_step']} ({model['problem']})"
+    if model["away"]:
+        about[_BEHIND] = f", from this machine's own copy ({model['away']})"
+    return {"state_dict": model["state_dict"], "global_step": model["step"], **about}
+
+
+def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:
+    if names and not overwrite:
+        raise FileExistsError(
+            f"{folder / min(names)} exists: take another folder, or replace its model with --overwrite"
+        )

@@ -1,0 +1,196 @@
+"""Write a state dict in the format of the library that its model is from."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt import lowrank
+from lightning_dopt.export import adapters
+from lightning_dopt.export.causal_lm import ADAPTER, bars_on_terminals_only, unzip
+from lightning_dopt.lowrank.registry import METHODS
+
+KEY = "lightning_dopt.export"
+"""Entry of a checkpoint that describes its model: ``kind``, ``prefix``, and what the writer of this kind needs."""
+
+State = dict[str, Any]
+
+
+def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
+    """Write a model into an empty folder.
+
+    Args:
+        state: The state dict of a ``LightningModule``.
+        about: The entry :data:`KEY` of its checkpoint; ``None`` writes the state dict as it is.
+        folder: Where to write.
+
+    Returns:
+        The code that loads the model, with ``FOLDER`` for the folder.
+
+    Raises:
+        ValueError: the description does not fit the weights.
+    """
+    if about is None:
+        return _plain(state, folder)
+    kind, prefix = about.get("kind"), about.get("prefix", "")
+    if kind not in _WRITERS:
+        raise ValueError(f"checkpoint[{KEY!r}] has the kind {kind!r}; known are {', '.join(_WRITERS)}")
+    names = {name: name.replace("_orig_mod.", "") for name in state}  # torch.compile wraps modules
+    own = {new.removeprefix(prefix): state[old] for old, new in names.items() if new.startswith(prefix)}
+    if not own:
+        raise ValueError(f"checkpoint[{KEY!r}] has the prefix {prefix!r}, with which no weight begins")
+    try:
+        return _WRITERS[kind](own, about, folder)
+    except KeyError as error:
+        raise ValueError(f"checkpoint[{KEY!r}] of the kind {kind!r} lacks {error}") from error
+
+
+def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    """Save through the model's class, which knows the names of its weights in files, and which of them are tied."""
+    import transformers
+
+    unzip(about["files"], folder)
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    kind = getattr(transformers, about["class"], None)
+    if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
+        raise ValueError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
+    if "lora" in about:
+        state = _merged(state, **about["lora"])
+    if "low_rank" in about:
+        if (dense := _dense(kind(config), state, about["prefix"], about["low_rank"])) is None:
+            (folder / "config.json").unlink()  # with it, transformers would fill the blocks with random weights
+            return _plain({about["prefix"] + name: value for name, value in state.items()}, folder)
+        state = dense
+    model = _tied(kind, config, state)
+    if not all(
+        torch.equal(value, state[name]) for name, value in model.state_dict().items() if _replaced(value, state[name])
+    ):
+        # The configuration ties the head to the embeddings, but the model was loaded and trained with its own.
+        config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
+        model = _tied(kind, config, state)
+    generation = folder / "generation_config.json"
+    settings = generation.read_bytes() if generation.exists() else None
+    with bars_on_terminals_only():
+        model.save_pretrained(folder)
+    if settings is not None:  # as they are: save_pretrained refuses some that from_pretrained takes
+        generation.write_bytes(settings)
+    return f"transformers.{about['class']}.from_pretrained(FOLDER)"
+
+
+def _merged(state: State, scale: float, transposed: list[str]) -> State:
+    """Add LoRA adapters to their weights."""
+    merged = {name.replace(".base_layer.", "."): value for name, value in state.items() if ".lora_" not in name}
+    for layer in (name.partition(".lora_A.")[0] for name in state if ".lora_A." in name):
+        change = scale * state[f"{layer}.lora_B.{ADAPTER}.weight"] @ state[f"{layer}.lora_A.{ADAPTER}.weight"]
+        merged[f"{layer}.weight"] = merged[f"{layer}.weight"] + (change.T if layer in transposed else change)
+    return merged
+
+
+def _dense(model: torch.nn.Module, state: State, prefix: str, options: Mapping[str, Any]) -> State | None:
+    """Return the weights of a model that ``LowRank`` has converted as matrices; ``None`` if its method has none."""
+    method = {kind.__name__: kind for kind in METHODS.values()}[options["method"]["name"]]
+    if issubclass(method, lowrank.CRNet | lowrank.CoLA):
+        return None
+    own = {"method": method(**options["method"]["arguments"]), "blocks": options["blocks"].removeprefix(prefix)}
+    _assign(lowrank.convert(model, **{**options, **own}), state)
+    return lowrank.merge(model).state_dict()
+
+
+def _tied(kind: Any, config: Any, state: State) -> Any:
+    with torch.device("meta"):
+        model = kind(config)
+    _assign(model, state)
+    model.tie_weights()
+    return model
+
+
+def _replaced(value: Any, saved: Any) -> bool:
+    return isinstance(value, Tensor) and value.data_ptr() != saved.data_ptr()
+
+
+def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    unzip(about["files"], folder)
+    adapter = {
+        "base_model.model." + name.removeprefix("base_model.model.").replace(f".modules_to_save.{ADAPTER}", ""): value
+        for name, value in state.items()
+        if ADAPTER in name.split(".") or name in about.get("also_trained", ())
+    }
+    if not adapter:
+        raise ValueError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
+    _save(
+        {name.replace(f".{ADAPTER}", ""): value for name, value in adapter.items()},
+        folder / "adapter_model.safetensors",
+    )
+    adapters.write_training(about, folder)
+    config = json.loads((folder / "adapter_config.json").read_text())
+    base = f"transformers.AutoModelForCausalLM.from_pretrained({config['base_model_name_or_path']!r})"
+    return f"peft.PeftModel.from_pretrained({base if config['task_type'] == 'CAUSAL_LM' else 'base_model'}, FOLDER)"
+
+
+def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
+    import timm
+
+    arguments = {**about.get("source_args", {}), "in_chans": about["in_chans"], **about.get("model_args", {})}
+    name = about["name"].partition(".")[0] if ":" not in about["name"] else about["pretrained_cfg"]["architecture"]
+    with torch.device("meta"):
+        model = timm.create_model(name, num_classes=about["num_classes"], **arguments)
+    _assign(model, state)
+    sources = ("url", "file", "state_dict", "hf_hub_id", "hf_hub_filename", "source", "architecture", "custom_load")
+    of_old_labels = ("label_offset", "label_names", "label_descriptions")
+    settings = {key: value for key, value in about["pretrained_cfg"].items() if key not in (*sources, *of_old_labels)}
+    # Without first_conv timm does not adapt the first layer to the channels again.
+    settings |= {"num_classes": about["num_classes"], "first_conv": None}
+    config = {
+        "architecture": name,
+        "num_classes": about["num_classes"],
+        "label_names": list(about["label_names"]),
+        "model_args": arguments,
+        "pretrained_cfg": settings,
+        **({"bits": about["bits"]} if "bits" in about else {}),  # timm refuses other keys in pretrained_cfg
+    }
+    (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
+    _save(state, folder / "model.safetensors")
+    return 'timm.create_model("local-dir:" + FOLDER, pretrained=True)'
+
+
+def _plain(state: State, folder: Path) -> str:
+    """Write every tensor under each of its names, so that ``load_state_dict`` takes the result as it is."""
+    tensors = {name: v for name, v in state.items() if isinstance(v, Tensor) and v.layout == torch.strided}
+    others = {name: value for name, value in state.items() if name not in tensors}
+    _save(tensors, folder / "model.safetensors")
+    code = 'safetensors.torch.load_file(FOLDER + "/model.safetensors")'
+    if others:
+        torch.save(others, folder / "extra_state.pt")
+        code += ' | torch.load(FOLDER + "/extra_state.pt")'
+    return f"module.load_state_dict({code})"
+
+
+def _assign(model: torch.nn.Module, state: State) -> None:
+    try:
+        model.load_state_dict(state, assign=True)
+    except RuntimeError as error:
+        raise ValueError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
+
+
+def _save(tensors: Mapping[str, Tensor], file: Path) -> None:
+    """Write safetensors, which takes neither views nor tensors that share memory."""
+    from safetensors.torch import save_file
+
+    seen, separate = set(), {}
+    for name, tensor in tensors.items():
+        memory = tensor.untyped_storage().data_ptr()
+        separate[name] = (tensor.clone() if memory in seen else tensor).contiguous()
+        seen.add(memory)
+    save_file(separate, str(file), metadata={"format": "pt"})
+
+
+_WRITERS: dict[Any, Callable[[State, Mapping[str, Any], Path], str]] = {
+    "transformers": _transformers,
+    "peft": _peft,
+    "timm": _timm,
+}

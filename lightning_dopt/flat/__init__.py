@@ -1,0 +1,1 @@
+"""Flat buffers, which let one message carry many tensors without a copy."""

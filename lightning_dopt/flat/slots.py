@@ -1,0 +1,400 @@
+"""Flat buffers that hold the tensors of a replica as views."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.flat.layouts import Places, overlapping
+
+__all__ = [
+    "FIRST_BUCKET",
+    "Field",
+    "FlatBuffers",
+    "FlatGradients",
+    "FlatTensors",
+    "Lane",
+    "buckets",
+    "distinct",
+    "gathered",
+    "real",
+    "shaped",
+    "tracker_lane",
+]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_EVEN = 16  # elements; tensors with a multiple of this size come first, so that views stay aligned
+
+
+@dataclass(frozen=True)
+class Field:
+    """One named tensor inside a flat buffer."""
+
+    name: str
+    offset: int
+    shape: torch.Size
+
+    @cached_property
+    def numel(self) -> int:
+        """Number of elements."""
+        return math.prod(self.shape)
+
+    def of(self, flat: Tensor) -> Tensor:
+        """Return the view of this tensor into a flat buffer with the same layout."""
+        part = flat[self.offset : self.offset + self.numel]
+        if len(self.shape) > 1:
+            return part.view(*self.shape)  # in half the time of view(self.shape)
+        return part if self.shape else part[0]
+
+
+class Lane:
+    """A contiguous segment of a flat buffer (one dtype, one device) that holds complete tensors.
+
+    Args:
+        live: The 1-D segment that the tensors are views of.
+        fields: The tensors, offsets relative to ``live``.
+    """
+
+    def __init__(self, live: Tensor, fields: list[Field]) -> None:
+        self.live = live
+        self.fields = fields
+
+    @property
+    def numel(self) -> int:
+        """Number of elements."""
+        return self.live.numel()
+
+    @cached_property
+    def message_dtype(self) -> torch.dtype:
+        """The dtype of messages and sums: at least float32."""
+        return torch.promote_types(self.live.dtype, torch.float32)
+
+    def views(self, flat: Tensor) -> list[Tensor]:
+        """Return the tensors as views into ``flat``, a buffer with the same layout."""
+        return [f.of(flat) for f in self.fields]
+
+
+def real(tensor: Tensor) -> Tensor:
+    """Return a complex tensor as a real view with a last dimension of 2, other tensors unchanged."""
+    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+
+
+def shaped(part: Tensor, like: Tensor) -> Tensor:
+    """Invert :func:`real`."""
+    return torch.view_as_complex(part) if like.is_complex() else part
+
+
+def distinct(tensor: Tensor) -> Tensor:
+    """Return the part of a tensor without repeated memory: dimensions created by ``expand`` get length 1."""
+    for dim, (length, stride) in enumerate(zip(tensor.shape, tensor.stride(), strict=True)):
+        if stride == 0 and length > 1:
+            tensor = tensor.narrow(dim, 0, 1)
+    return tensor
+
+
+def mostly_16_bits(weights: Collection[Tensor]) -> bool:
+    """Return whether more than half of all elements are in bfloat16 or float16."""
+    narrow = sum(tensor.numel() for tensor in weights if tensor.itemsize == 2)
+    return 2 * narrow > sum(tensor.numel() for tensor in weights)
+
+
+FIRST_BUCKET = 2**20
+"""Size in bytes of the bucket that backward completes first."""
+
+
+def middle(fields: Sequence[Field], numel: int) -> int:
+    """Return how many fields lie before the gap that is nearest to the middle of their ``numel`` elements; at least one."""
+    return min(range(1, len(fields)), key=lambda k: abs(2 * fields[k].offset - numel), default=1)
+
+
+def buckets(lane: Lane, nbytes: float, first_bytes: float = FIRST_BUCKET) -> list[Lane]:
+    """Split a lane between tensors into buckets of at most ``nbytes``; 0 does not split it.
+
+    Backward completes the last bucket first. It has at most ``first_bytes``, so that communication starts early. A
+    tensor larger than the limit is a separate bucket.
+    """
+    if nbytes <= 0:
+        return [lane]
+    cuts, start, total = [0], 0, lane.numel
+    first = total - min(nbytes, first_bytes) / lane.live.itemsize
+    for field in lane.fields:
+        end = field.offset + field.numel
+        full = (end - start) * lane.live.itemsize > nbytes
+        tail = field.offset >= first > start
+        if (full or tail) and field.offset > start:
+            cuts.append(field.offset)
+            start = field.offset
+    offsets = [field.offset for field in lane.fields]
+    found = []
+    for a, b in zip(cuts, [*cuts[1:], lane.numel], strict=True):
+        inside = lane.fields[bisect_left(offsets, a) : bisect_left(offsets, max(b, a + 1))]
+        found.append(Lane(lane.live[a:b], [Field(f.name, f.offset - a, f.shape) for f in inside]))
+    return found
+
+
+def tracker_lane(lane: Lane) -> Lane:
+    """Return a lane of zeros with the same layout, in the dtype of messages."""
+    return Lane(torch.zeros(lane.numel, dtype=lane.message_dtype, device=lane.live.device), lane.fields)
+
+
+class FlatTensors:
+    """Moves named tensors into flat buffers, one per dtype and device, and keeps them there.
+
+    The storage of each tensor is replaced by a view into the buffer (``tensor.data = view``). So the module and its
+    optimizer use the same tensor objects as before, while a sync reads and writes contiguous memory. Tensors selected
+    by the same syncs are adjacent, so that a selection consists of one or few lanes. Pass tied tensors once. Complex
+    tensors are stored as real numbers, see :func:`real`.
+
+    Tensors with other strides, or with shared memory, are such views only from construction or :meth:`reclaim` until
+    :meth:`hand_back`, see :mod:`lightning_dopt.flat.layouts`.
+
+    Args:
+        tensors: Names and tensors, in the same order on all ranks.
+        selections: The names that each sync selects; they determine the layout.
+        pinned: Names of tensors that stay in their own memory between syncs.
+    """
+
+    def __init__(
+        self, tensors: Mapping[str, Tensor], selections: Iterable[Iterable[str]] = (), *, pinned: Collection[str] = ()
+    ) -> None:
+        self.tensors = dict(tensors)
+        chosen = [frozenset(s) for s in selections]
+        groups: dict[tuple[torch.dtype, torch.device, tuple[bool, ...]], list[str]] = {}
+        for name, t in self.tensors.items():
+            groups.setdefault((t.dtype, t.device, tuple(name in s for s in chosen)), []).append(name)
+        self._groups: list[tuple[frozenset[str], Lane]] = []
+        by_buffer: dict[tuple[torch.dtype, torch.device], list[list[str]]] = {}
+        for (dtype, device, _), names in sorted(groups.items(), key=lambda g: (str(g[0][0]), str(g[0][1]), g[0][2])):
+            by_buffer.setdefault((dtype, device), []).append(names)
+        for (dtype, device), parts in by_buffer.items():
+            self._lay_out(dtype, device, parts)
+        slots = {f.name: shaped(f.of(lane.live), self.tensors[f.name]) for lane in self.lanes for f in lane.fields}
+        most_synced = sorted(self.tensors, key=lambda name: -sum(name in s for s in chosen))
+        self.places = Places({name: self.tensors[name] for name in most_synced}, slots, pinned)
+
+    def _lay_out(self, dtype: torch.dtype, device: torch.device, parts: list[list[str]]) -> None:
+        shapes = {name: real(self.tensors[name].detach()).shape for names in parts for name in names}
+        flat = torch.empty(sum(shape.numel() for shape in shapes.values()), dtype=dtype.to_real(), device=device)
+        start = 0
+        for names in parts:
+            offset, fields = 0, []
+            for name in sorted(names, key=lambda n: self.tensors[n].numel() % _EVEN != 0):  # stable
+                field = Field(name, offset, shapes[name])
+                fields.append(field)
+                offset += field.numel
+            lane = Lane(flat[start : start + offset], fields)
+            self._groups.append((frozenset(names), lane))
+            start += offset
+
+    @property
+    def lanes(self) -> list[Lane]:
+        """All lanes."""
+        return [lane for _, lane in self._groups]
+
+    def select(self, names: Iterable[str]) -> list[Lane]:
+        """Return the lanes that hold exactly the given tensors.
+
+        Raises:
+            ValueError: the names are not a union of the selections given at construction.
+        """
+        wanted = set(names)
+        picked = [(group, lane) for group, lane in self._groups if group <= wanted]
+        if set().union(*(group for group, _ in picked)) != wanted:
+            raise ValueError("FlatTensors.select: these tensors are not complete lanes")
+        return [lane for _, lane in picked]
+
+    def part(self, names: Iterable[str]) -> FlatTensors:
+        """Return some of the tensors as :class:`FlatTensors`, in the same buffers.
+
+        Raises:
+            ValueError: as :meth:`select`.
+        """
+        wanted = set(names)
+        self.select(wanted)
+        found = FlatTensors({})
+        found.tensors = {name: t for name, t in self.tensors.items() if name in wanted}
+        found.places = self.places
+        found._groups = [(group, lane) for group, lane in self._groups if group <= wanted]
+        return found
+
+    def reclaim(self) -> None:
+        """Make all tensors contiguous views of the buffers, with their present values, until :meth:`hand_back`."""
+        self.places.gather()
+
+    def hand_back(self) -> None:
+        """Give tensors the strides and the shared memory that they had, unless this is within :meth:`gathered`."""
+        if self.places.special and not self.places.holders:
+            self.places.hand_back()
+
+    @contextmanager
+    def gathered(self) -> Iterator[None]:
+        """Within the block, the lanes hold the tensors. Blocks may be nested."""
+        self.reclaim()
+        self.places.holders += 1
+        try:
+            yield
+        finally:
+            self.places.holders -= 1
+            self.hand_back()
+
+    def release(self) -> None:
+        """Give each tensor separate memory, so that saving one tensor does not save the whole buffer."""
+        self.hand_back()
+        shared = overlapping(self.tensors)
+        for name, tensor in self.tensors.items():
+            if tensor.data_ptr() == self.places.slots[name].data_ptr() and name not in shared:
+                tensor.data = tensor.data.clone()
+
+
+def gathered(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Decorate a method that reads or writes the lanes of its object's ``flat``, see :meth:`FlatTensors.gathered`."""
+
+    @wraps(method)
+    def wrapped(owner: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        with owner.flat.gathered():
+            return method(owner, *args, **options)
+
+    return wrapped
+
+
+class FlatGradients:
+    """A flat copy of the gradients, with the layout of the parameters.
+
+    Args:
+        parameters: The parameters by name.
+        lane: The lane of the parameters.
+    """
+
+    def __init__(self, parameters: Mapping[str, Tensor], lane: Lane) -> None:
+        self.lane = Lane(torch.zeros_like(lane.live), lane.fields)
+        self.parameters = [parameters[f.name] for f in lane.fields]
+        self.views = self.lane.views(self.lane.live)
+        self._places = [view.data_ptr() for view in self.views]
+        self._gradients = [shaped(view, p) for p, view in zip(self.parameters, self.views, strict=True)]
+        self._sparse: set[int] = set()
+
+    @property
+    def present(self) -> list[bool]:
+        """For each parameter, whether it has a gradient on this rank."""
+        return [p.grad is not None for p in self.parameters]
+
+    def gather(self) -> None:
+        """Copy the gradients into the buffer, zeros for parameters without one."""
+        with torch.no_grad():
+            copies, sources = [], []
+            for k, (p, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+                if p.grad is None:
+                    view.zero_()
+                elif p.grad.layout != torch.strided:
+                    self._sparse.add(k)
+                    view.copy_(real(p.grad.to_dense()))
+                elif p.grad.data_ptr() != self._places[k]:
+                    copies.append(view)
+                    sources.append(real(p.grad))
+            if copies:
+                torch._foreach_copy_(copies, sources)
+
+    def adopt(self) -> None:
+        """After :meth:`gather`: make the gradients views of the buffer, which frees their own memory."""
+        for p, gradient in zip(self.parameters, self._gradients, strict=True):
+            if p.grad is not None and p.grad.layout == torch.strided and p.is_contiguous():
+                p.grad = gradient
+
+    def scatter(self, used: Sequence[bool] | None = None) -> None:
+        """Set the gradients to views of the buffer, without copying. Sparse gradients become sparse again.
+
+        Args:
+            used: For each parameter, whether any rank has a gradient; the others get none. ``None`` means all.
+        """
+        for k, (p, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+            if used is not None and not used[k]:
+                p.grad = None
+            else:
+                p.grad = view.to_sparse(1) if k in self._sparse else self._gradients[k]
+
+
+def has_mean(buffer: Tensor) -> bool:
+    """Return whether a buffer can be averaged. Integers and one-byte floats, which are codes, cannot."""
+    return (buffer.is_floating_point() or buffer.is_complex()) and buffer.itemsize > 1 and buffer.numel() > 0
+
+
+class FlatBuffers:
+    """The floating point buffers of a module as one message.
+
+    BatchNorm variances are combined by the law of total variance. If a module has ``running_var`` and ``running_mean``,
+    the message contains ``var + mean^2``, and the result is converted back to a variance,
+    ``E[var] + E[mean^2] - E[mean]^2``. It is in float64 then: float32 would lose the variance of a feature with a large mean.
+
+    Args:
+        buffers: Names and buffers, or a function that returns them, because modules may replace buffers in each forward pass.
+    """
+
+    def __init__(self, buffers: Mapping[str, Tensor] | Callable[[], Mapping[str, Tensor]]) -> None:
+        self._get: Callable[[], Mapping[str, Tensor]] = buffers if callable(buffers) else lambda: buffers
+        found = self._get().items()
+        chosen = {name: t for name, t in found if has_mean(t)}
+        fields, offset, dtype = [], 0, torch.float32
+        for name, t in chosen.items():
+            part = distinct(real(t))
+            fields.append(Field(name, offset, part.shape))
+            offset += part.numel()
+            dtype = torch.promote_types(dtype, part.dtype)
+        device = next(iter(chosen.values())).device if chosen else torch.device("cpu")
+        self._variances = [
+            (v, m) for v in chosen if v.endswith("running_var") and (m := v[: -len("var")] + "mean") in chosen
+        ]
+        if self._variances and device.type != "mps":  # which has no float64
+            dtype = torch.float64
+        self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
+
+    @property
+    def buffers(self) -> dict[str, Tensor]:
+        """The current buffers, as real tensors without repeated memory.
+
+        Raises:
+            ValueError: a buffer was removed, or its shape has changed.
+        """
+        if not self.lane.fields:
+            return {}
+        now, found = self._get(), {}
+        for field in self.lane.fields:
+            buffer = distinct(real(now[field.name])) if field.name in now else None
+            if buffer is None or buffer.shape != field.shape:
+                has = (
+                    "was removed"
+                    if buffer is None
+                    else f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}"
+                )
+                raise ValueError(
+                    f"buffer {field.name!r} {has}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
+                )
+            found[field.name] = buffer
+        return found
+
+    def pack(self) -> None:
+        """Copy the buffers into the message."""
+        for buffer, view in zip(self.buffers.values(), self.lane.views(self.lane.live), strict=True):
+            view.copy_(buffer)
+        for var, mean in self._moments():
+            var.addcmul_(mean, mean)
+
+    def unpack(self) -> None:
+        """Copy the message back into the buffers."""
+        for var, mean in self._moments():
+            var.addcmul_(mean, mean, value=-1.0).clamp_(min=0.0)
+        for buffer, view in zip(self.buffers.values(), self.lane.views(self.lane.live), strict=True):
+            buffer.copy_(view)
+
+    def _moments(self) -> list[tuple[Tensor, Tensor]]:
+        views = {f.name: f.of(self.lane.live) for f in self.lane.fields}
+        return [(views[v], views[m]) for v, m in self._variances]

@@ -1,0 +1,421 @@
+"""``attach_trainer``: a plan in the Trainer of transformers, and in those of TRL that derive from it.
+
+A callback could neither keep DDP away nor save each rank, so methods of the Trainer are replaced. Only this file names them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial, update_wrapper
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt._utils.random import key
+from lightning_dopt.export import causal_lm
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.loops import calls, trainer_folders
+from lightning_dopt.loops.local_gathers import with_local_gathers
+from lightning_dopt.loops.loop import advance, counts_steps
+from lightning_dopt.loops.run import Run
+from lightning_dopt.loops.trainer_folders import FILE
+from lightning_dopt.plan import Plan
+from lightning_dopt.strategies.base import checks, outer_momentum, start
+from lightning_dopt.strategies.sites.rounds import length_of
+
+_ONLY_METRICS = {
+    ("transformers.trainer", "Trainer"): "_track_num_input_tokens",
+    ("trl.trainer.sft_trainer", "SFTTrainer"): "compute_loss",
+    ("trl.trainer.dpo_trainer", "DPOTrainer"): "_compute_loss",
+}
+"""By module and class, the method of a training step that gathers nothing but numbers for logs."""
+_OF_THE_MODULE = ("nested_gather", "rotate_checkpoints")
+_COUNTERS = ("_globalstep_last_logged", "_initial_global_step")
+"""The steps from which on the Trainer averages the loss."""
+_TESTED = "transformers 5.23 and TRL 1.20"
+
+
+class _ReplacedError(Exception):
+    """A Trainer without a plan has written over a checkpoint, and has left the earlier files of the ranks in it."""
+
+
+class AttachedTrainer:
+    """Trains one replica per process in a Trainer of transformers or TRL, instead of DDP. ``attach_trainer`` is another name.
+
+    Under ``dopt host`` and ``dopt join``, or with an address, the Trainer's ``global_step`` follows the step of the run.
+
+    Args:
+        trainer: Before its first ``train``.
+        plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` at that bucket.
+        **options: ``evaluate``, ``offload``, ``timeout``, ``url`` and ``site_options`` of :class:`Run`.
+    """
+
+    run: Any = None
+    """The :class:`Run` of the present or the last ``train``."""
+
+    def __init__(self, trainer: Any, plan: Plan | str = "slow_link", **options: Any) -> None:
+        source = sys.modules.get("transformers.trainer")
+        if source is None or not isinstance(trainer, source.Trainer):
+            raise TypeError("attach_trainer: needs a Trainer of transformers 5 or TRL; Lightning's takes strategy=...")
+        self.trainer: Any = trainer
+        self.plan, self._options, self._source = plan, options, source
+        of_trainer: dict[str, Callable[..., Any]] = {
+            "train": self._train,
+            "_run_epoch": self._epoch,
+            "training_step": self._training_step,
+            "_maybe_log_save_evaluate": self._between_steps,
+            "log": self._log,
+            "store_flos": self._flos,
+            "evaluate": partial(self._on_mean, "trainer.evaluate()"),
+            "predict": partial(self._on_mean, "trainer.predict()"),
+            "_save": self._save_model,
+            "_save_checkpoint": self._save_checkpoint,
+            "_load_from_checkpoint": self._load,
+            "_load_best_model": self._load_best,
+        }
+        of_callbacks: dict[str, Callable[..., Any]] = {
+            "on_train_begin": self._begin,
+            "on_step_begin": self._step_begin,
+            "on_step_end": self._step_end,
+            "on_save": self._on_save,
+            "on_train_end": self._end,
+        }
+        self._with_metrics = _classes_with_metrics(trainer)
+        _require(source, *_OF_THE_MODULE)
+        _require(source.PreTrainedModel, "should_save_on_this_rank")
+        _require(trainer, *of_trainer, "_get_output_dir", "_save_optimizer_and_scheduler")
+        _require(trainer.callback_handler, *of_callbacks)
+        for kind, name in self._with_metrics.items():
+            _require(kind, name)
+        _refuse_options(trainer)
+        accelerator = trainer.accelerator
+        trainer.args.average_tokens_across_devices = False  # each replica's loss is a mean over its own tokens
+        accelerator.dataloader_config.dispatch_batches = False  # rank 0 would send the batches of a stream
+        accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # autocast, but no DDP
+        _wrap(trainer, of_trainer)
+        _wrap(trainer.callback_handler, of_callbacks)
+
+    @property
+    def _training(self) -> bool:
+        return self.run is not None and not self.run.finished
+
+    # ------------------------------------------------------------------ start
+
+    def _train(self, train: Callable[..., Any], resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+        given, folder = self.trainer.args, Path(self.trainer.args.output_dir)
+        self._disks = disks = trainer_folders.disks_of(given.process_index, given.world_size)
+        with calls.before_the_run("trainer.train()"):
+            given.save_on_each_node = trainer_folders.is_first_on_disk(disks, folder)
+        self._checkpoint = self._saved_step = None
+        if resume_from_checkpoint:
+            self._checkpoint = trainer_folders.to_resume(disks, folder, resume_from_checkpoint)
+        with ExitStack() as self._stack, patched(self._source, nested_gather=lambda loss, *_: loss):
+            for kind, name in self._with_metrics.items():
+                method = with_local_gathers(getattr(kind, name), self._is_between_rounds)
+                self._stack.callback(patch(kind, **{name: method}))
+            return train(self._checkpoint, *args, **options)
+
+    def _is_between_rounds(self, trainer: Any) -> bool:
+        """Whether a gather would wait for the link. Within one machine it would not, and evaluations gather anyway."""
+        return trainer is self.trainer and self._training and not (self.run.at_site or self.run.consensus.shown)
+
+    def _load(self, load: Callable[..., None], folder: str, *args: Any, **options: Any) -> None:
+        with _kept_types(self.trainer.model):
+            self._disks.agreed(f"cannot resume from {folder}", partial(load, folder, *args, **options))
+
+    def _begin(self, on_train_begin: Callable[..., Any], *given: Any, **options: Any) -> Any:
+        trainer, args = self.trainer, self.trainer.args
+        _require(trainer, *_COUNTERS)
+        run = self.run = self._stack.enter_context(Run(trainer.model, trainer.optimizer, self.plan, **self._options))
+        named = run.model.named_parameters(remove_duplicate=False)
+        run.left_out = frozenset(name for name, p in named if not p.requires_grad)
+        run.store.paths, run.save_alone = trainer_folders.OwnFolders(), self._save_alone
+        if args.max_grad_norm:
+            checks.check_directions(run.plan, [], f"max_grad_norm={args.max_grad_norm}", "")
+        if args.fp16 and any(sync.when.reads_lr for sync in run.plan):
+            raise ValueError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
+        has_others = run.at_site or run.world_size > 1
+        if has_others and (advice := outer_momentum.few_rounds(run.plan, trainer.state.max_steps)):
+            rank_zero_warn(advice)
+        if self._checkpoint:
+            self._resume(self._checkpoint)
+        run.loop.step = trainer.state.global_step
+        run.loop.describe = self._describe
+        run.begin(trainer.state.max_steps, list(self._periods("save", "eval").values()))
+        if run.at_site:
+            self._shuffle()
+        self._follow()
+        return on_train_begin(*given, **options)
+
+    def _resume(self, folder: str) -> None:
+        run, logs = self.run, self._hash_of_logs()
+
+        def restore(state: dict[str, Any]) -> None:
+            if state.get("logs", logs) != logs:
+                raise _ReplacedError
+            self.trainer.lr_scheduler.load_state_dict(state["lr"])
+            run.weights.load_others(state)
+
+        lacks = f"no {FILE}"
+        if any(run.gather(Path(folder, FILE).exists()).values()):
+            try:
+                run.read(Path(folder, FILE), restore)
+                return
+            except _ReplacedError:
+                lacks = f"only the {FILE} of an earlier run"
+        rank_zero_warn(f"{folder} has {lacks}: all ranks continue from its model, and the plan begins")
+
+    def _hash_of_logs(self) -> int:
+        """Return a number that tells whether the Trainer's files and those of the ranks are of one run. Collective."""
+        text = json.dumps(self.trainer.state.log_history, sort_keys=True)
+        return int(self.run.gather(zlib.crc32(text.encode()))[0])
+
+    def _describe(self) -> dict[str, Any] | None:
+        """Describe the model for ``dopt export``, if it is one of transformers with at most one adapter."""
+        model = self.run.weights.model
+        adapters = list(getattr(model, "peft_config", ()))
+        is_known = isinstance(model, self._source.PreTrainedModel) or adapters
+        if not is_known or adapters not in ([], [causal_lm.ADAPTER]):
+            return None
+        prefix = "model." if self.run.weights.others else ""
+        return causal_lm.describe(model, self.trainer.processing_class, prefix=prefix)
+
+    def _shuffle(self) -> None:
+        """Give this machine its own order of the data: the same script has the same seed on all."""
+        loaders = self.run.rounds.loaders
+        sampler = _sampler(self.trainer.callback_handler.train_dataloader)
+        if hasattr(sampler, "initial_seed"):  # accelerate's SeedableRandomSampler
+            if loaders.number or loaders.began:
+                sampler.initial_seed = key(sampler.initial_seed, loaders.number, loaders.began) % 2**31
+        elif loaders.number:
+            rank_zero_warn(
+                "attach_trainer cannot shuffle this training data: machines with the same data and seed read the same batches; "
+                "give each its own part, or its own seed"
+            )
+
+    # ------------------------------------------------------------------ steps
+
+    def _periods(self, *kinds: str) -> dict[str, int]:
+        """Return the steps between two saves, evaluations or logs, for those that go by steps."""
+        args, state = self.trainer.args, self.trainer.state
+        by_steps = [kind for kind in kinds if getattr(args, f"{kind}_strategy") == "steps"]
+        return {kind: steps for kind in by_steps if (steps := int(getattr(state, f"{kind}_steps"))) > 0}
+
+    def _follow(self) -> None:
+        """Move the Trainer's step and its scheduler over the steps that this machine has left out."""
+        trainer = self.trainer
+        skipped = self.run.step - trainer.state.global_step
+        if skipped <= 0:
+            return
+        trainer.state.global_step += skipped
+        for name in _COUNTERS:  # the loss is a mean over the steps that were taken
+            setattr(trainer, name, getattr(trainer, name) + skipped)
+        if counts_steps(trainer.lr_scheduler):
+            advance(trainer.lr_scheduler, trainer.state.global_step)
+
+    def _epoch(self, run_epoch: Callable[..., None], *args: Any, **options: Any) -> None:
+        """The Trainer would take one more step in a run that has ended."""
+        if self.run.has_ended:
+            self.trainer.control.should_training_stop = True
+        else:
+            run_epoch(*args, **options)
+
+    def _step_begin(self, on_step_begin: Callable[..., Any], *given: Any, **options: Any) -> Any:
+        self._step_before = self.trainer.state.global_step
+        self.run.skip()
+        self._follow()
+        return on_step_begin(*given, **options)
+
+    def _training_step(
+        self, training_step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **more: Any
+    ) -> Any:
+        """Synchronize gradients during the last backward pass of a step, and so before clipping."""
+        run, trainer = self.run, self.trainer
+        run.before_step()
+        if run.at_site:
+            run.count(_samples(inputs))
+        backward = partial(training_step, model, inputs, *args, **more)
+        loss = run.sync_gradients(backward=backward) if trainer.accelerator.sync_gradients else backward()
+        if run.at_site:
+            run.rounds.add_loss(loss, trainer.args.gradient_accumulation_steps)
+        return loss
+
+    def _step_end(self, on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **options: Any) -> Any:
+        self._follow()
+        periods = self._periods("logging", "eval", "save")
+        # The Trainer looks for multiples, which this machine may have left out.
+        due = {kind for kind, steps in periods.items() if state.global_step // steps > self._step_before // steps}
+        control.should_log |= "logging" in due
+        control.should_evaluate |= "eval" in due and args.eval_delay <= state.global_step
+        control.should_save |= "save" in due
+        if self.run.has_ended:
+            control.should_training_stop = True
+            self.run.complete()
+        return on_step_end(args, state, control, **options)
+
+    def _between_steps(self, log_save_evaluate: Callable[..., None], *args: Any, **options: Any) -> None:
+        log_save_evaluate(*args, **options)
+        if not self.run.has_ended:
+            self.run.save_at_signal = self._save_at_signal
+            self.run.stop_if_signaled()
+
+    def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **options: Any) -> None:
+        if self.run is not None and ("loss" in logs or "train_loss" in logs):
+            logs.update({"comm/total_bytes": self.run.ledger.total, "comm/stall_s": self.run.ledger.stall_s})
+            logs.update(self.run.rounds.numbers if self.run.at_site else {})
+        if self._training and self.run.at_site:
+            self.run.rounds.add_validation(logs.get("eval_loss"))
+        log(logs, *args, **options)
+
+    def _flos(self, _: Any) -> None:
+        self.trainer.state.total_flos += self.trainer.current_flos * self.trainer.args.world_size
+        self.trainer.current_flos = 0
+
+    def _on_mean(self, call: str, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        with self.run.mean_model(call=call) if self._training else nullcontext():
+            return method(*args, **options)
+
+    # ------------------------------------------------------------------ files
+
+    def _save_model(self, save: Callable[..., None], *args: Any, **options: Any) -> None:
+        """Let each disk get the weights. ``save_pretrained`` writes on global rank 0 only, whatever the Trainer tells it."""
+        with ExitStack() as stack:
+            for module in self.trainer.model.modules():
+                if isinstance(module, self._source.PreTrainedModel):
+                    stack.callback(patch(module, should_save_on_this_rank=lambda is_main_process: is_main_process))
+            save(*args, **options)
+
+    def _folder(self, trial: Any) -> Path:
+        return Path(self.trainer._get_output_dir(trial), f"checkpoint-{self.trainer.state.global_step}")
+
+    def _save_checkpoint(self, save: Callable[..., None], model: Any, trial: Any) -> None:
+        """Write the Trainer's checkpoint and the files of all ranks, and only then remove earlier checkpoints."""
+        trainer, run, rotate = self.trainer, self.run, self._source.rotate_checkpoints
+        folder, later = self._folder(trial), list[Any]()
+        with_ranks = not trainer.args.save_only_model
+
+        def write() -> None:
+            if with_ranks:
+                trainer_folders.mark(folder)
+            save(model, trial)
+
+        def state() -> dict[str, Any]:
+            return {"lr": trainer.lr_scheduler.state_dict(), "logs": logs, **run.weights.state_of_others()}
+
+        postponed = patched(self._source, rotate_checkpoints=lambda **options: later.append(options))
+        with run.model_to_save("a checkpoint"), postponed:
+            run.store.writers().agreed(f"cannot write {folder}", write)
+            if with_ranks:
+                logs = self._hash_of_logs()
+                run.write(folder / FILE, state, "a checkpoint")
+        self._saved_step = trainer.state.global_step
+        for options in later:
+            rotate(**options)
+
+    def _on_save(self, on_save: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        with self.run.model_to_save("a checkpoint") if self._training else nullcontext():
+            return on_save(*args, **options)
+
+    def _save_at_signal(self) -> Path:
+        trainer = self.trainer
+        if self._saved_step != trainer.state.global_step:
+            trainer._save_checkpoint(trainer.model, None)
+        return self._folder(None)
+
+    def _save_alone(self, name: str) -> Path | None:
+        trainer, folder = self.trainer, Path(self.trainer.args.output_dir, name)
+        if not trainer.args.should_save:
+            return None
+        trainer._save(str(folder))
+        trainer._save_optimizer_and_scheduler(str(folder))
+        trainer.state.save_to_json(str(folder / trainer_folders.STATE))
+        return folder
+
+    # ------------------------------------------------------------------ end
+
+    def _load_best(self, load: Callable[[], None]) -> None:
+        run, file = self.run, Path(self.trainer.state.best_model_checkpoint, FILE)
+        run.finish()
+        with _kept_types(self.trainer.model):
+            load()
+        if run.weights.others and file.exists():  # the Trainer knows only the weights of its model
+            run.weights.load_others(run.checkpoint_io.load_checkpoint(file))
+
+    def _end(self, on_train_end: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        self.run.finish()
+        if self.trainer.args.load_best_model_at_end:  # a disk may lack that checkpoint
+            start.share_start(self.run.weights.module)
+        return on_train_end(*args, **options)
+
+
+attach_trainer = AttachedTrainer
+
+
+def _wrap(owner: Any, wrappers: dict[str, Callable[..., Any]]) -> None:
+    """Replace methods by wrappers, which get the method as their first argument."""
+    for name, wrapper in wrappers.items():
+        setattr(owner, name, update_wrapper(partial(wrapper, getattr(owner, name)), getattr(owner, name)))
+
+
+def _require(owner: Any, *names: str) -> None:
+    """Refuse a version that lacks one of the names that are replaced or read here."""
+    for name in names:
+        if not hasattr(owner, name):
+            where = getattr(owner, "__name__", type(owner).__name__)
+            raise RuntimeError(f"attach_trainer: this version's {where} has no {name}; install {_TESTED}")
+
+
+def _classes_with_metrics(trainer: Any) -> dict[type, str]:
+    """Return the classes of :data:`_ONLY_METRICS` that a Trainer derives from, with the names of their methods."""
+    names = {kind: (kind.__module__, kind.__name__) for kind in type(trainer).__mro__}
+    return {kind: _ONLY_METRICS[name] for kind, name in names.items() if name in _ONLY_METRICS}
+
+
+def _refuse_options(trainer: Any) -> None:
+    args, accelerator = trainer.args, trainer.accelerator
+    refused = {
+        "deepspeed": trainer.is_deepspeed_enabled,
+        "fsdp": trainer.is_fsdp_enabled,
+        "parallelism_config": getattr(accelerator.parallelism_config, "non_data_parallel_size", 1) > 1,
+        "an earlier train() with DDP": isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel),
+        "dispatch_batches": accelerator.dispatch_batches,
+        f"optim={args.optim.value!r}": re.search("lomo|layerwise", args.optim.value),
+    } | {name: getattr(args, name, False) for name in ("auto_find_batch_size", "enable_jit_checkpoint")}
+    if name := next(filter(refused.get, refused), None):
+        raise ValueError(f"attach_trainer: {name} does not work with replicas that train apart; leave it out")
+    if args.n_gpu > 1 or args.world_size < int(os.environ.get("WORLD_SIZE", "1")):
+        raise ValueError("attach_trainer: start one process for each GPU, as with torchrun, or set use_cpu=True")
+
+
+@contextmanager
+def _kept_types(model: nn.Module) -> Iterator[None]:
+    """After the block, trained weights have the types that they had before it. peft widens the adapters that it loads."""
+    types = {name: parameter.dtype for name, parameter in model.named_parameters() if parameter.requires_grad}
+    yield
+    for name, parameter in model.named_parameters():
+        if parameter.dtype != types.get(name, parameter.dtype):
+            parameter.data = parameter.data.to(types[name])
+
+
+def _sampler(loader: Any) -> Any:
+    """Return the sampler below the batch samplers of a loader, with which accelerate divides batches among ranks."""
+    part = loader
+    while (inner := getattr(part, "batch_sampler", None)) is not None:
+        part = inner
+    return getattr(part, "sampler", None)
+
+
+def _samples(inputs: Any) -> Any:
+    """Return the number of samples in a batch. Without padding they are one row, in which positions start again."""
+    if "position_ids" in inputs and "attention_mask" not in inputs and length_of(inputs) == 1:
+        return (inputs["position_ids"] == 0).sum()
+    return length_of(inputs) or 1

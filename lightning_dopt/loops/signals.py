@@ -1,0 +1,59 @@
+"""SIGTERM in a loop of the user's: all ranks find the same step to save and stop after."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from datetime import timedelta
+from typing import Any
+
+from lightning_dopt.processes.acknowledge import Acknowledgment
+from lightning_dopt.processes.stop_signal import TERMINATED
+from lightning_dopt.processes.stop_step import StepAgreement
+
+STATUS = 128 + signal.SIGTERM
+"""The status of the process, as if the signal had ended it."""
+
+
+class StopStep(StepAgreement):
+    """Notes SIGTERM, unless the user handles it, and agrees with the other ranks on a step.
+
+    Args:
+        store: Key-value store of all ranks, with keys of this run only.
+        rank: This rank.
+        size: Number of ranks. With several, a thread must call :meth:`poll`.
+        timeout: How long a rank waits for the offers of the others.
+    """
+
+    def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
+        super().__init__(store, rank, size, timeout.total_seconds(), lambda: self.noted)
+        self.noted = False
+        """Whether this rank has got the signal."""
+        self._process = os.getpid()
+        self._acknowledgment = Acknowledgment({})
+        earlier = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+        if isinstance(earlier, StopStep):  # of a run that was left open
+            earlier.close()
+        if _may_set_handlers() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            self._acknowledgment = Acknowledgment({signal.SIGTERM: f"[rank {rank}] {TERMINATED}"})
+            signal.signal(signal.SIGTERM, self._on_signal)
+
+    def close(self) -> None:
+        """Let the signal end the process again."""
+        if not _may_set_handlers():
+            return
+        self._acknowledgment.close()
+        if signal.getsignal(signal.SIGTERM) == self._on_signal:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        if os.getpid() != self._process:  # a fork, such as a worker of a pool, which nothing else would end
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        self.noted = True
+        self._acknowledgment.tell(number)
+
+
+def _may_set_handlers() -> bool:
+    return threading.current_thread() is threading.main_thread()

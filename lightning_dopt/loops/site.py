@@ -1,0 +1,258 @@
+"""``attach`` under ``dopt host`` and ``dopt join``, or at a bucket: the ranks of this machine are one site of a run."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_dopt import plans
+from lightning_dopt._utils.part import as_part
+from lightning_dopt._utils.random import key
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.loops.run import Run, State, is_address
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.processes import failure
+from lightning_dopt.sites.layout import check_plan
+from lightning_dopt.sites.log import SECRET
+from lightning_dopt.sites.options import Options
+from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.strategies.sites.leader import Leader, StoppedError
+from lightning_dopt.strategies.sites.rounds import SiteRounds, length_of
+from lightning_dopt.topology import Complete, Hierarchical, Sites
+
+T = TypeVar("T")
+
+_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "store_options")
+
+
+class SiteRun(Run):
+    """The :class:`Run` of one machine: its ranks average their gradients, and the rounds of a site follow their steps.
+
+    It enters the run at once, so that a wrong address or plan is refused early. It joins with its model only when training begins,
+    because by then the loop has loaded its checkpoint and named its last step.
+    """
+
+    at_site = True
+    rounds: SiteRounds
+    _joined = _shown = False
+    _saved: State | None = None
+    _counts_itself = _told_of_loop = False
+    _seen = 0
+    """The samples of the forward passes in this step."""
+
+    def _choose_plan(self, plan: Any, url: str | Path | None, site_options: State) -> Plan:
+        if is_address(plan):
+            if url is not None:
+                raise ValueError(f"attach(plan={str(plan)!r}, url={str(url)!r}): give one address")
+            plan, url = "slow_link", plan
+        self.url = hosted.store_url("attach", url)
+        self.plan = _between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
+        check_plan(self.plan)
+        if unknown := site_options.keys() - set(_OPTIONS):
+            raise ValueError(f"attach(site_options=...): no option {min(unknown)!r}; there are {', '.join(_OPTIONS)}")
+        self._store_options = dict(site_options.pop("store_options", None) or {})
+        self._options = Options(
+            **{"name": hosted.site_name(), **site_options},
+            timeout=self.timeout.total_seconds(),
+            secret=os.environ.get(SECRET),
+            folder=hosted.folder(),
+        )
+        ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
+        return Plan([Sync(what="gradients")] if ranks > 1 else [])
+
+    def _enter(self) -> None:
+        self.driver.never_warn()
+        self.rounds = SiteRounds(self.loop, self.plan, Leader(self.timeout, lambda: self._signal.noted), self._lead)
+        self._hooks.callback(lambda: self.rounds.close(self.interrupted))
+        self._forward_hook = self._hooks.enter_context(self._on_forward(self._before_forward))
+        try:
+            with self._stopping():
+                self.rounds.enter(self.url, self._options, self._store_options)
+        except BaseException:
+            if not self.finished:
+                self.close()
+            raise
+        self.site_number = self.rounds.loaders.number
+
+    def _lead(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        with failure.answers("round between sites", self.global_rank, self.engine.step, self.watch):
+            return self.rounds.leader.run(make)
+
+    @contextmanager
+    def _stopping(self) -> Iterator[None]:
+        """Save and stop if SIGTERM ends a wait for the store within the block."""
+        try:
+            yield
+        except StoppedError:
+            if not self.rounds.active:  # nothing has been trained since the last checkpoint
+                self.save_at_signal = self._save_beside = None
+            self._stop()
+
+    # ------------------------------------------------------------------ start
+
+    def begin(self, total: int, periods: Sequence[int] = ()) -> None:
+        """Announce a loop that follows :attr:`step`, and join the run.
+
+        Raises:
+            ValueError: the run has another model, or the loop has announced another end before.
+        """
+        if self._joined and total != self.loop.total and self.loop.stopped:
+            raise ValueError(
+                f"run.steps(total={total}): this machine has ended the run at step {self.step}; give the last step of the run "
+                "to each call, and leave the loop with `break`"
+            )
+        super().begin(total, periods)
+        self._begin_training()
+        if self.rounds.leader.leads:
+            self.rounds.site.end = total  # an evaluation before the loop has joined without knowing it
+
+    def _begin_training(self) -> None:
+        super()._begin_training()
+        if not self._joined:
+            self._joined = True
+            saved, self._saved = self._saved, None
+            with self._stopping():
+                self.rounds.join(saved, _reseed, self.ledger)
+
+    def load_state_dict(self, state: State) -> None:
+        """See :class:`Run`. The machine continues exactly if the run has not moved meanwhile, and else from the run's model."""
+        self._refuse_joined()
+        super().load_state_dict(state)
+        self._saved = state.get("site")
+
+    def read(self, path: Any, restore: Callable[[State], None], exact: bool = True, **options: Any) -> None:
+        """See :class:`Run`."""
+        if exact:
+            self._refuse_joined()
+        super().read(path, restore, exact, **options)
+
+    def _refuse_joined(self) -> None:
+        if self._joined:
+            raise RuntimeError(
+                "attach: this machine has joined the run, and cannot go back to a checkpoint; resume before the first step, "
+                "evaluation and save"
+            )
+
+    def _own_state(self) -> State:
+        self._refuse_finished()
+        self._begin_training()
+        return super()._own_state() | {"site": self.rounds.own_state(collective=True)}
+
+    # ------------------------------------------------------------------ steps
+
+    def skip(self) -> None:
+        """See :class:`Run`."""
+        self.rounds.before_step(may_skip=True)
+
+    def count(self, samples: Tensor | float) -> None:
+        """Count the samples or tokens of a batch, instead of the first dimension of the model's first argument."""
+        self._counts_itself = True
+        self.rounds.add_samples(samples.detach().float() if isinstance(samples, Tensor) else float(samples))
+
+    def _before_forward(self, args: Any, options: Any) -> None:
+        self._begin_training()
+        if not self._shown:
+            self._seen += length_of([*args, options]) or 1
+
+    def _before_step(self) -> None:
+        if not self._joined:
+            before = self.step
+            self._begin_training()
+            if self.step != before or self.site_number:  # the gradients are of weights that the run's have replaced
+                self.loop.module.zero_grad(set_to_none=False)
+        super()._before_step()
+        self.rounds.before_step(may_skip=False)
+
+    def _before_update(self, optimizer: Optimizer) -> None:
+        super()._before_update(optimizer)
+        self.rounds.before_update(optimizer)
+
+    def _after_update(self, optimizer: Optimizer) -> None:
+        if not self.driver.is_clock(optimizer):
+            self.rounds.writes.stepped()
+        super()._after_update(optimizer)
+
+    def _after_step(self) -> None:
+        super()._after_step()
+        if not self._told_of_loop:
+            self._told_of_loop = True
+            self._tell_of_loop()
+        if self._counts_itself:
+            self._forward_hook.remove()  # it splits a compiled graph
+        else:
+            self.rounds.add_samples(self._seen or 1)
+        self._seen = 0
+        with self._stopping():
+            self.rounds.after_step()
+
+    def _tell_of_loop(self) -> None:
+        """After the first step, say what this loop gives up."""
+        if math.isinf(self.loop.total):
+            rank_zero_warn(
+                "this loop counts its own steps, so this machine cannot skip any: if it is slower than the others or joins late, "
+                "it ends later and with another model, and `dopt stop` does not end it; use `for step in run.steps(total)`"
+            )
+        if not (self._counts_itself or self._seen):
+            rank_zero_warn(
+                "the loop does not call the model itself, so each step counts as one sample; if machines differ in their batches "
+                "or loops, call run.count(samples) for each batch"
+            )
+
+    def _replace_optimizer(self, position: int, optimizer: Optimizer) -> None:
+        super()._replace_optimizer(position, optimizer)
+        self.rounds.follow_optimizers()
+
+    # ------------------------------------------------------------------ the run's model
+
+    @property
+    def _is_shown(self) -> bool:
+        return self._shown
+
+    def _show(self, validates: bool) -> None:
+        self.rounds.writes.compare()
+        if validates:
+            self.rounds.before_validation()
+        elif not self.rounds.module_is_as_validated:
+            self.rounds.show()
+        self._shown = True
+
+    def _hide(self) -> None:
+        self._shown = False
+        self.rounds.after_validation()
+
+    def _complete(self) -> None:
+        """The rounds have completed themselves at the last step."""
+
+    def finish(self) -> None:
+        """Contribute the last steps, and leave the run's model on all ranks."""
+        if not self.finished:
+            self.complete()
+            with self._stopping():
+                self.rounds.finish()
+            self._disconnect()
+
+
+def _between_machines(plan: Plan) -> Plan:
+    """Return a plan without ``within``: the ranks of a machine are one site anyway."""
+    syncs = []
+    for sync in plan:
+        topology = sync.topology
+        if isinstance(topology, Hierarchical) and isinstance(topology.between, Complete):
+            syncs.append(Sync(**sync.arguments() | {"topology": Complete()}))
+        elif not (isinstance(topology, Sites) and sync.what.slot == "gradients"):
+            syncs.append(sync)
+    return plan if syncs == list(plan) else Plan(**plan.arguments() | {"syncs": syncs})
+
+
+def _reseed(*numbers: int) -> None:
+    """Give this machine random numbers of its own, although the script has set the same seed on all."""
+    torch.manual_seed(key(int(torch.randint(2**62, (), device="cpu")), *numbers))

@@ -1,0 +1,250 @@
+"""The start of a run: ranks find each other, choose their interfaces, and try whether they reach each other's ports."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.rendezvous import rendezvous
+
+from lightning_dopt._utils.checks import check_duration
+from lightning_dopt.comm import SyncError, interface
+from lightning_dopt.comm.point_to_point import first_line
+from lightning_dopt.comm.reminder import waiting_for
+from lightning_dopt.lightning import _private
+
+HOST_AND_JOIN = "`dopt host -- COMMAND` on one machine and `dopt join INVITATION -- COMMAND` on the others"
+LAUNCHER_FOLDER = "DOPT_DIR"
+"""The variable that is set in a command of ``dopt host`` or ``dopt join``."""
+_REMEDY = (
+    f"Behind NAT or a firewall, run {HOST_AND_JOIN}, which needs one open port. "
+    f"Otherwise open all ports between the machines, or name another interface in {interface.VARIABLE}"
+)
+_PROBE = 10.0
+"""Seconds to connect to a port. TCP tries four times within them."""
+
+addresses: dict[int, str] = {}
+"""The address of each rank of the default process group; empty if they are on one machine."""
+
+
+@dataclass(frozen=True)
+class Place:
+    """This rank, and where the ranks find each other."""
+
+    rank: int
+    size: int
+    address: str
+    port: int
+    one_machine: bool
+    """Whether the launcher says that all ranks are on this machine."""
+
+    @classmethod
+    def of_strategy(cls, strategy: Any) -> Place:
+        """Return the place of a strategy of Lightning or Fabric that knows its rank."""
+        cluster = strategy.cluster_environment
+        # Lightning would look for a new free port, at which ranks that are connected already never meet.
+        port = int(os.environ.get("MASTER_PORT", "0")) if dist.is_initialized() else cluster.main_port
+        return cls(strategy.global_rank, strategy.world_size, cluster.main_address, port, strategy.num_nodes == 1)
+
+    @classmethod
+    def of_environment(cls) -> Place | None:
+        """Return the place that torchrun's variables describe; ``None`` if one is missing."""
+        if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
+            return None
+        size = int(os.environ["WORLD_SIZE"])
+        one_machine = size == int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        return cls(
+            int(os.environ["RANK"]), size, os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), one_machine
+        )
+
+    def __str__(self) -> str:
+        """Return the address, with its port if that is known."""
+        return f"{self.address}:{self.port}" if self.port else self.address
+
+
+@contextmanager
+def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Iterator[None]:
+    """Prepare the block that creates the process groups, and say meanwhile for whom this rank waits. Collective.
+
+    Args:
+        place: ``None`` leaves everything to torch.
+        timeout: How long ranks wait for each other.
+        needs_gloo: Whether the default group uses gloo. NCCL may have ways between machines that gloo lacks.
+
+    Raises:
+        SyncError: a rank has not come, or cannot be reached.
+    """
+    if place is None:
+        yield
+        return
+    began, blocked = time.monotonic(), ""
+    whom = _absent(place)
+    try:
+        if not dist.is_initialized():
+            addresses.clear()
+        if not (dist.is_initialized() or place.one_machine):
+            with waiting_for(place.rank, whom):
+                meeting = _Meeting(place, timeout)  # its server must live until torch has joined it
+                meeting.choose_interfaces()
+            blocked = meeting.try_ports(needs_gloo)
+            whom = f"the connections to {named([], place.rank, place.size)}"
+        with waiting_for(place.rank, f"{whom}: {blocked}" if blocked else whom):
+            yield
+    except (RuntimeError, dist.DistError) as error:
+        if isinstance(error, SyncError) or not _private.is_lost_connection(error):
+            raise
+        seconds = min(time.monotonic() - began, timeout.total_seconds())
+        advice = blocked or "start all processes with the same address, port and numbers of nodes and devices"
+        raise SyncError(
+            f"rank {place.rank} of {place.size} could not connect to the others at {place} within {seconds:.0f} s: "
+            f"{advice} ({first_line(error)})"
+        ) from error
+
+
+@contextmanager
+def checked_start(timeout: timedelta | float = timedelta(minutes=30)) -> Iterator[None]:
+    """Check the start of a run whose ranks another library connects within the block, such as ``TrainingArguments``.
+
+    As under the strategies, a rank says for whom it waits, and names ports that cannot be reached. Enter it on all
+    ranks. It reads the variables of torchrun, and does nothing without them.
+
+    Args:
+        timeout: How long a rank waits for the others to enter the block; a number means seconds.
+
+    Raises:
+        SyncError: a rank has not come, or cannot be reached.
+    """
+    timeout = check_duration("checked_start", "timeout", timeout)
+    with connecting(Place.of_environment(), timeout, needs_gloo=not torch.cuda.is_available()):
+        yield
+
+
+def apart(size: int) -> bool:
+    """Whether the ranks of the default process group are on several machines."""
+    if addresses:
+        return True
+    # Another library has connected the ranks.
+    is_part = int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size
+    return is_part and (interface.is_chosen() or interface.resolve(os.environ.get("MASTER_ADDR", "")) is not None)
+
+
+def named(ranks: list[int], rank: int, size: int) -> str:
+    """Name some ranks with their addresses; no ranks means all but ``rank``."""
+    ranks = ranks or [other for other in range(size) if other != rank]
+    names = [f"rank {other} at {addresses[other]}" if other in addresses else f"rank {other}" for other in ranks[:4]]
+    more = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
+    return ", ".join(names) + more
+
+
+def _absent(place: Place) -> str:
+    advice = "start every machine with this MASTER_ADDR and MASTER_PORT, and with its own NODE_RANK"
+    if place.rank == 0:
+        whom = f"{named([], 0, place.size)} to connect to {place}"
+    elif place.size == 2:
+        whom = f"rank 0 at {place}"
+    else:
+        whom = f"rank 0 at {place}, or for other ranks to connect there"
+    return whom if place.one_machine else f"{whom}; {advice}"
+
+
+class _Meeting:
+    """The ranks at the store, before there is a process group."""
+
+    def __init__(self, place: Place, timeout: timedelta) -> None:
+        self.place = place
+        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = place.address, str(place.port)
+        self.store, _, _ = next(rendezvous("env://", place.rank, place.size, timeout=timeout))
+        # The store of torchrun's agent still has the keys of earlier starts.
+        self._start = (self.store.add("dopt/arrivals", 1) - 1) // place.size
+        self._apart = False
+
+    def _gather(self, name: str, value: Any) -> list[Any]:
+        """Return the values of all ranks. Rank 0 collects them, so that every other rank needs only two requests."""
+        key, rank = f"dopt/start/{self._start}/{name}", self.place.rank
+        self.store.set(f"{key}/{rank}", json.dumps(value))
+        if rank == 0:
+            self.store.set(key, json.dumps([json.loads(self.store.get(f"{key}/{k}")) for k in range(self.place.size)]))
+        return list(json.loads(self.store.get(key)))
+
+    def choose_interfaces(self) -> None:
+        """Choose the interface that leads to the first machine. That one may know its address only from the others."""
+        own = interface.resolve(self.place.address)
+        known = [address for address in self._gather("main", own) if address is not None]
+        self._apart = bool(known)
+        if known:
+            interface.choose(own or known[0])
+
+    def try_ports(self, needs_gloo: bool) -> str:
+        """Let rank 0 and each other rank connect to a free port of each other, as gloo will.
+
+        Returns:
+            The connection that has failed, with the remedy; empty if none has. Gloo needs only one direction of each pair,
+            and chooses it by itself.
+
+        Raises:
+            SyncError: both directions of a pair have failed.
+        """
+        if not self._apart:
+            return ""
+        rank, size = self.place.rank, self.place.size
+        with ExitStack() as stack:
+            ports = self._gather("ports", _listen(stack, size))
+            addresses.update({k: port[0] for k, port in enumerate(ports) if port is not None})
+            others = range(1, size) if rank == 0 else [0]
+            with ThreadPoolExecutor(64) as pool:
+                reached = list(pool.map(_reaches, [ports[other] for other in others]))
+            missed = self._gather("missed", [other for other, ok in zip(others, reached, strict=True) if not ok])
+        failed = [(source, target) for source in range(size) for target in missed[source]]
+        if not failed:
+            return ""
+        both = [(source, target) for source, target in failed if (target, source) in failed]
+        source, target = (both or failed)[0]
+        cause = f"rank {source} cannot reach the ports of {named([target], source, size)}"
+        if both:
+            cause += f", nor rank {target} those of {named([source], target, size)}"
+        cause = f"all ranks reach {self.place}, but {cause}. {_REMEDY}"
+        if both and needs_gloo:
+            self._leave()
+            raise SyncError(cause)
+        return cause
+
+    def _leave(self) -> None:
+        """Keep rank 0, with which the store ends, until all ranks have read the result."""
+        keys = [f"dopt/start/{self._start}/read/{rank}" for rank in range(self.place.size)]
+        with suppress(RuntimeError):
+            self.store.set(keys[self.place.rank], "")
+            if self.place.rank == 0:
+                self.store.wait(keys)
+
+
+def _listen(stack: ExitStack, backlog: int) -> tuple[str, int] | None:
+    """Open a free port at gloo's address. The system completes connections to it, so nothing has to accept them."""
+    address = interface.advertised()
+    if address is None:
+        return None
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        server = stack.enter_context(socket.create_server((address, 0), family=family, backlog=backlog))
+    except OSError:  # the host name stands for an address of no interface; gloo then looks for another
+        return None
+    return address, server.getsockname()[1]
+
+
+def _reaches(port: tuple[str, int] | None) -> bool:
+    if port is None:
+        return True
+    try:
+        socket.create_connection((port[0], port[1]), _PROBE).close()
+    except OSError:
+        return False
+    return True

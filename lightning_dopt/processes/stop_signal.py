@@ -1,0 +1,208 @@
+"""Ctrl-C and the signals of schedulers: all ranks stop, or save for a requeue, after the same step."""
+
+from __future__ import annotations
+
+import _thread
+import signal
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from lightning_dopt.comm.reminder import say
+from lightning_dopt.lightning import SIGTERMException, _private
+from lightning_dopt.processes.acknowledge import Acknowledgment
+from lightning_dopt.processes.stop_step import StepAgreement, store_of_run
+from lightning_dopt.processes.watch import Watch
+
+PATIENCE = 10.0
+"""Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
+LATE_BATCHES = 12
+"""Batches that a rank still trains after the signal, however long they take, where ranks need two syncs to agree."""
+INTERRUPT_PATIENCE = 5.0
+"""Seconds from Ctrl-C until a rank stops on its own."""
+STOP_EARLY = 2.0
+"""Seconds from SIGTERM until ranks synchronize for it between two syncs of the plan."""
+REQUEUE_PATIENCE = 20.0
+"""Seconds from SLURM's warning, usually 60 to 120 s before the end, until ranks synchronize for it between two syncs."""
+ONCE = 60.0
+"""Seconds after a save for a requeue during which a late warning of this rank counts as the same one."""
+TERMINATED = "SIGTERM received: training stops within a few steps, and saves first if it can."
+
+
+class StopSignal:
+    """Handles SIGTERM, Ctrl-C and SLURM's warning of the time limit during ``fit``; signal handlers do not communicate.
+
+    A signal is only noted. Before the next step with a sync of all ranks, they exchange whether one of them has got a signal.
+    After SIGTERM all then raise ``SIGTERMException``, or ``KeyboardInterrupt`` where Ctrl-C was pressed, so that replicas
+    saved by a callback are of the same step; a second Ctrl-C stops a rank at once. After SLURM's warning (``#SBATCH
+    --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
+
+    If the next sync takes longer than :data:`STOP_EARLY` or :data:`REQUEUE_PATIENCE`, ranks do this between two local steps.
+    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM, but only after it has tried to
+    agree: a long step or validation must not cost the checkpoint.
+
+    With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
+    step, and its result is used before the next. If that takes too long, see :meth:`agree_through_store`.
+
+    Args:
+        trainer: The Trainer, before it registers its signal handlers.
+        syncs_next: Whether all ranks synchronize at the next optimizer step; the same on all ranks.
+        exchange: Starts to exchange whether a rank stops, and returns a function that waits for the result. Collective.
+        late: Whether the result is used one sync later.
+        exchange_now: Exchanges at once, between two syncs; ``None`` if ranks could wait for each other there.
+        alone: Whether ranks take steps of their own now. After the warning each saves before its next one, and waits for all.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        syncs_next: Callable[[], bool],
+        exchange: Callable[[bool], Callable[[], bool]],
+        late: bool,
+        exchange_now: Callable[[bool], bool] | None = None,
+        alone: Callable[[], bool] = bool,
+    ) -> None:
+        self.trainer, self.syncs_next, self.exchange, self.late = trainer, syncs_next, exchange, late
+        self.exchange_now = None if late else exchange_now
+        self.alone = alone
+        self.saving = False
+        """Whether this rank saves for a requeue now."""
+        self._pending: Callable[[], bool] | None = None
+        self._timer: threading.Timer | None = None
+        self._tries = 0
+        self._is_due: Callable[[], bool] | None = None
+        self._warned: float | None = None
+        self._saved = -ONCE
+        self._signaled: float | None = None
+        self.agreed = False
+        """Whether all ranks have agreed to stop."""
+        self._undo = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
+        self._interrupted = False
+        # Only the main thread may set a signal handler.
+        several = trainer.world_size > 1 and threading.current_thread() is threading.main_thread()
+        lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
+        if several and signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # a handler of the user stays
+            signal.signal(signal.SIGINT, self._on_interrupt)
+            lines[signal.SIGINT] = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
+        self._acknowledgment = Acknowledgment(lines if trainer.local_rank == 0 else {})
+        self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
+
+    def agree_through_store(self, watch: Watch, step: Callable[[], int]) -> None:
+        """Let ranks find a step between two syncs, once a signal is :data:`STOP_EARLY` seconds old. Collective."""
+        agreement = StepAgreement(store_of_run(), watch.rank, watch.size, PATIENCE, self._is_overdue)
+        watch.poll_signals = agreement.poll
+        self._is_due = lambda: agreement.is_due(step())
+
+    def _is_overdue(self) -> bool:
+        return self._signaled is not None and time.monotonic() - self._signaled > STOP_EARLY
+
+    def undo(self) -> None:
+        """Restore the signal handlers after ``fit``.
+
+        Raises:
+            KeyboardInterrupt: Ctrl-C was pressed after the last step.
+        """
+        self._acknowledgment.close()
+        self._undo()
+        self._undo_requeue()
+        if self._timer is not None:
+            self._timer.cancel()
+        _private.forget_handler(self.trainer, signal.SIGINT, self._on_interrupt, signal.default_int_handler)
+        if signal.getsignal(signal.SIGINT) == self._on_interrupt:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            if self._interrupted and not (self.agreed or self.trainer.interrupted):
+                raise KeyboardInterrupt
+
+    @property
+    def requeues(self) -> bool:
+        """Whether SLURM has warned this rank, and the job has not been saved since."""
+        return self._warned is not None
+
+    @property
+    def noted(self) -> bool:
+        """Whether this rank has got a signal that it has not yet exchanged with the others."""
+        return self._signaled is not None or self.requeues
+
+    def requeue(self) -> None:
+        """Save, and let SLURM start the job again. Collective."""
+        self.saving = True
+        try:
+            self._requeue()
+        finally:
+            self.saving = False
+        self._warned, self._saved = None, time.monotonic()
+
+    def _on_warning(self, signum: int, frame: object) -> None:
+        if self._warned is None and time.monotonic() - self._saved > ONCE:
+            self._warned = time.monotonic()
+            if self.trainer.local_rank == 0:
+                say("SLURM has warned of the time limit: all ranks save after the same step, and the job is requeued.")
+
+    def _on_interrupt(self, signum: int, frame: object) -> None:
+        if self._interrupted:
+            raise KeyboardInterrupt
+        self._interrupted, self._signaled = True, time.monotonic()
+        self._acknowledgment.tell(signum)
+        if self._timer is None:
+            # A second Ctrl-C, in case ranks cannot agree.
+            self._timer = threading.Timer(INTERRUPT_PATIENCE, _thread.interrupt_main)
+            self._timer.daemon = True
+            self._timer.start()
+
+    def _on_signal(self, signum: int, frame: object) -> None:
+        if self._signaled is not None:
+            return
+        self._signaled = time.monotonic()
+        self._acknowledgment.tell(signum)
+        if self.trainer.world_size == 1:
+            _private.received_sigterm(self.trainer)
+        launcher = self.trainer.strategy.launcher
+        if launcher is not None:
+            launcher.kill(signum)  # passes the signal on to the processes that this one has started
+
+    def before_batch(self) -> None:
+        """Stop or save if a rank has got a signal and ranks can exchange that now.
+
+        Raises:
+            SIGTERMException: a rank has got SIGTERM.
+            KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
+            SyncError: another rank does not answer after a signal.
+        """
+        if self._warned is not None and self.alone():
+            self.requeue()
+        stop = self._is_due is not None and self._is_due()
+        if not stop:
+            stop = self._exchanged() if self.syncs_next() else self._exchanged_early()
+        self.agreed = stop
+        if stop and self._interrupted:
+            raise KeyboardInterrupt
+        if stop or self._gives_up():
+            _private.received_sigterm(self.trainer)
+            raise SIGTERMException
+
+    def _gives_up(self) -> bool:
+        """Whether this rank stops alone, after another try to agree on SIGTERM."""
+        if self._signaled is None or self._interrupted or self._is_due is not None:
+            return False
+        self._tries += 1
+        return time.monotonic() - self._signaled > PATIENCE and (not self.late or self._tries > LATE_BATCHES)
+
+    def _exchanged(self) -> bool:
+        if self._pending is not None:
+            stop, self._pending = self._pending(), None
+            if stop:
+                return True
+        pending = self.exchange(self._signaled is not None)
+        if not self.late:
+            return pending()
+        self._pending = pending
+        return False
+
+    def _exchanged_early(self) -> bool:
+        if self.exchange_now is None or (self._signaled is None and self._warned is None):
+            return False
+        now = time.monotonic()
+        stop = self._is_overdue()
+        save = self._warned is not None and now - self._warned > REQUEUE_PATIENCE
+        return (stop or save) and self.exchange_now(stop)

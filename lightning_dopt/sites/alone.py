@@ -1,0 +1,88 @@
+"""The rounds that a site takes by itself while it cannot reach the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from lightning_dopt.sync.ladder import LONGEST_FOR_DEVICE
+
+from . import fitting
+from .anchors import Anchor
+from .layout import Fragment, Layout, Round
+from .log import Record
+
+
+@dataclass
+class Apart:
+    """How far a site's model has moved away from the run's. Checkpoints and the site's own copy keep it."""
+
+    step: int
+    """The step of the run at which they parted."""
+    shared: float
+    """The samples that both models have seen."""
+    samples: float = 0.0
+    """The samples that only the site's model has seen."""
+
+
+class Alone:
+    """A copy of the anchors that takes outer steps with this site's changes alone, uncompressed and at once.
+
+    Args:
+        layout: Layout of the model.
+        anchors: The copies.
+        apart: Where they have parted from the run's.
+        step: The step of the site.
+    """
+
+    def __init__(self, layout: Layout, anchors: Mapping[Fragment, Anchor], apart: Apart, step: int) -> None:
+        self.layout, self.anchors, self.apart = layout, anchors, apart
+        self.step = step
+        """The step of the last round."""
+        self.stepping = asyncio.Lock()
+        """Held while the anchors change, and while they are copied."""
+        self.unheard = 0.0
+        """The samples of the rounds in which the store was silent."""
+        self._setting = fitting.first_setting(step)
+        self.round = self._next_round()
+
+    def _next_round(self) -> Round:
+        if self.layout.fitted:
+            return self.layout.round_of(self._setting)
+        return self.layout.round_at(self.layout.after(self.step))
+
+    def keep_turn(self, turn: int) -> None:
+        """Keep the run's turn as far as the device needs it. No link asks for longer ones now."""
+        self._setting = replace(self._setting, turn=min(turn, LONGEST_FOR_DEVICE))
+        self.round = self._next_round()
+
+    async def take(self, fragment: Fragment, live: Tensor, step: int, written: bool) -> bool:
+        """Move the anchor of a fragment by the change of its live values. Return ``False`` if they are not finite."""
+        anchor = self.anchors[fragment]
+        if not anchor.is_finite(live, written):
+            return False
+        async with self.stepping:
+            await asyncio.to_thread(anchor.step_alone, live, self.round, step < self.round.step, written)
+        return True
+
+    def advance(self, samples: float, step: int, silent: bool) -> None:
+        """End a round, whose fragments had changed by ``samples``."""
+        samples /= self.layout.rounds_per_period  # each fragment counts them again
+        self.apart.samples += samples
+        if silent:
+            self.unheard += samples
+        self.step = self.round.step
+        if self.layout.fitted:
+            self._setting = fitting.following(self._setting, self.layout.slots)
+        self.round = self._next_round()
+        self.step = min(self.step, step)
+
+    def settle(self, record: Record, site: str) -> None:
+        """Read a record of the run. What it has taken over from this site, both models have seen from now on."""
+        if record.returned == site:
+            brought = record.on_time[site].samples_alone
+            self.apart.samples -= brought
+            self.apart.shared += brought

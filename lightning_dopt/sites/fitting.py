@@ -1,0 +1,103 @@
+"""Rounds that fit the link: the closer of a round chooses the setting of the next. No communication.
+
+The choice is that of fixed ranks, by :class:`~lightning_dopt.sync.ladder.Ladder`, from the times in the offers. A slow site does not
+lengthen the rounds, which would cost more than it adds; it makes its offers ahead instead. But while a site is behind the run,
+turns grow with the time that this has lasted, so that it can catch up although nobody waits for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from lightning_dopt.sync.ladder import DOWN, FRAGMENTS, RUNGS, TURNS, Ladder, Rung, Sample, first_fit
+
+from .log import Offer, Setting
+
+SLOWEST = 20.0
+"""No round waits for a site that is slower than the fastest by more than this factor. Its changes would be too old."""
+STRETCH = 8
+"""A turn is at least the steps for which a site has been behind, divided by this."""
+
+
+def first_setting(start: int) -> Setting:
+    """Return the first round of a run that begins at a step."""
+    ladder = Ladder()
+    rung = ladder.rung
+    step = start + rung.turn
+    earlier = [step + (slot - FRAGMENTS) * rung.turn for slot in range(FRAGMENTS)]
+    return Setting(step, 0, rung.turn, rung.overlap, rung.bits, earlier, ladder.state_dict())
+
+
+def following(setting: Setting, slots: Sequence[int]) -> Setting:
+    """Return the next round, with the same rung. ``slots`` are the quarters that have tensors; the others pass their turn."""
+    later = [slot for slot in slots if slot > setting.slot]
+    slot = later[0] if later else slots[0]
+    turns = (slot - setting.slot) % FRAGMENTS or FRAGMENTS
+    earlier = list(setting.earlier)
+    earlier[setting.slot] = setting.step
+    return replace(setting, step=setting.step + turns * setting.turn, slot=slot, earlier=earlier)
+
+
+def is_too_slow(step_seconds: float, fastest: float) -> bool:
+    """Return whether the run leaves a site with such steps behind."""
+    return step_seconds > SLOWEST * fastest > 0.0
+
+
+def choose(
+    setting: Setting, slots: Sequence[int], offers: Sequence[Offer], fastest: float, reached: int, behind: bool
+) -> Setting:
+    """Return the setting of the next round.
+
+    Args:
+        setting: The round that closes.
+        slots: The quarters that have tensors.
+        offers: Those that it counts, and that were on time.
+        fastest: Seconds of a step of the fastest site; 0 if none has measured them.
+        reached: The step of the run after this round.
+        behind: Whether a living site is trying to catch up.
+    """
+    chosen = following(setting, slots)
+    offers = [offer for offer in offers if not is_too_slow(offer.step_seconds, fastest)]
+    keep_zeros = any(offer.masked for offer in offers)
+    ladder = Ladder.from_state_dict(setting.ladder)
+    # A site that has just caught up has not timed a round yet.
+    stretches = behind or (setting.stretched > 0 and not all(offer.latency for offer in offers))
+    if not stretches and fastest and any(offer.latency for offer in offers):
+        _move(ladder, offers, fastest, keep_zeros, at_once=setting.stretched > 0)
+    rung = ladder.rung
+    stretched = 0
+    if stretches:
+        stretched = setting.stretched + chosen.step - setting.step
+        rung = _stretched(rung, stretched, keep_zeros)
+    step = chosen.step
+    if reached > setting.step:  # a site has returned from further ahead
+        step = max(step, reached + rung.turn)
+    return replace(
+        chosen,
+        step=step,
+        turn=rung.turn,
+        overlap=rung.overlap,
+        bits=rung.bits,
+        ladder=ladder.state_dict(),
+        stretched=stretched,
+    )
+
+
+def _move(ladder: Ladder, offers: Sequence[Offer], fastest: float, keep_zeros: bool, at_once: bool) -> None:
+    """Show the ladder the times of the slowest link. ``at_once``: take the rung that fits, without waiting for losses."""
+    sample = Sample(max(o.transfer for o in offers), fastest, max(o.encoding for o in offers))
+    latency = max(offer.latency for offer in offers)
+    if at_once:
+        rungs = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
+        ladder.index = RUNGS.index(first_fit(sample, 1, DOWN, rungs, latency))
+    ladder.observe(sample, keep_zeros=keep_zeros, latency=latency)
+
+
+def _stretched(rung: Rung, steps: int, keep_zeros: bool) -> Rung:
+    wanted = steps / STRETCH
+    if wanted <= rung.turn:
+        return rung
+    if wanted > TURNS[-1]:
+        return Rung(TURNS[-1], rung.bits if keep_zeros else 1)
+    return Rung(next(turn for turn in TURNS if turn >= wanted), rung.bits)

@@ -1,0 +1,122 @@
+"""The weights that a site trains, and how much it has trained each fragment since that was last sent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from torch import Tensor
+
+from lightning_dopt.sync.apply import Replace
+
+from .anchors import Anchor
+from .layout import Fragment
+
+
+class Weights(Protocol):
+    """The live tensors of a site, however they are spread over its ranks."""
+
+    async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
+        """Return whole tensors."""
+
+    async def write(self, tensors: Mapping[str, Tensor]) -> None:
+        """Overwrite tensors."""
+
+
+@dataclass
+class Work:
+    """Training since a fragment was last sent."""
+
+    samples: float = 0.0
+    steps: int = 0
+    written: bool = False
+    """Whether the user's code has overwritten the weights."""
+
+
+class Live:
+    """Reads and writes the live tensors by fragment, and counts their work.
+
+    Args:
+        weights: The live tensors.
+        fragments: The fragments of the model.
+    """
+
+    def __init__(self, weights: Weights, fragments: Iterable[Fragment]) -> None:
+        self.weights = weights
+        self.work = {fragment: Work() for fragment in fragments}
+
+    @property
+    def has_work(self) -> bool:
+        """Whether any fragment has changed since it was last sent."""
+        return any(work.samples or work.written for work in self.work.values())
+
+    def take_work(self, fragments: Sequence[Fragment]) -> Work:
+        """Return the work of fragments that are sent together, and count it from zero again."""
+        work = self.work[fragments[0]]
+        self.work |= {fragment: Work() for fragment in fragments}
+        return work
+
+    def give_back(self, fragments: Sequence[Fragment], taken: Work) -> None:
+        """Undo :meth:`take_work` for a change that is still in the live tensors."""
+        for fragment in fragments:
+            work = self.work[fragment]
+            work.samples += taken.samples
+            work.steps += taken.steps
+            work.written |= taken.written
+
+    async def read(self, fragment: Fragment) -> Tensor:
+        """Return a copy of the values of a fragment."""
+        return fragment.flatten(await self.weights.read(fragment.names))
+
+    async def write(self, fragment: Fragment, values: Tensor) -> None:
+        """Overwrite the values of a fragment."""
+        await self.weights.write(fragment.tensors(values))
+
+    async def as_anchors(self, sends: bool) -> dict[Fragment, Anchor]:
+        """Return new anchors with the present values."""
+        return {fragment: Anchor(fragment, await self.read(fragment), sends) for fragment in self.work}
+
+    async def merge(self, anchor: Anchor, sent: Tensor | None, sound: bool) -> None:
+        """Combine a new anchor with the steps since its fragment was ``sent``. Unless they are ``sound``, drop those."""
+        fragment = anchor.fragment
+        if self.work[fragment].written:  # the anchor is older than the live tensors
+            return
+        if not sound:
+            anchor.forget()
+        if not sound or isinstance(fragment.merge, Replace):
+            values = anchor.values
+        else:
+            values = await self.read(fragment)
+            fragment.merge(values, anchor.values, sent)
+        await self.write(fragment, values)
+
+    async def restart(self, anchors: Mapping[Fragment, Anchor]) -> None:
+        """Continue from the anchors, after the run has moved on without this site."""
+        for fragment, anchor in anchors.items():
+            if not self.work[fragment].written:
+                self.work[fragment] = Work()
+                await self.write(fragment, anchor.values)
+
+    async def state_of(self, anchor: Anchor, copies: bool, copies_live: bool) -> dict[str, Any]:
+        """Return what only this site has of a fragment; see :meth:`~.site.Site.state_dict`."""
+        fragment = anchor.fragment
+        work = self.work[fragment]
+        moved = work.steps > 0 or work.written or not isinstance(fragment.merge, Replace)
+        live = await self.weights.read(fragment.names) if moved else {}
+        live = {name: t.clone() if copies or copies_live else t for name, t in live.items()}
+        residuals = {name: t.clone() if copies else t for name, t in anchor.residuals.items()}
+        return {"live": live or None, "residuals": residuals, **vars(work)}
+
+    async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
+        """Continue a fragment from the result of :meth:`state_of`."""
+        fragment = anchor.fragment
+        self.work[fragment] = Work(saved["samples"], saved["steps"], saved.get("written", False))
+        for name, residual in anchor.residuals.items():
+            residual.copy_(saved["residuals"][name])
+        await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
+
+
+def tensors_of(anchors: Mapping[Fragment, Anchor]) -> dict[str, Tensor]:
+    """Return the values of anchors by the names of their tensors."""
+    return {name: t for fragment, anchor in anchors.items() for name, t in fragment.tensors(anchor.values).items()}

@@ -1,0 +1,346 @@
+"""The objects of a run, and their keys. No object is ever changed.
+
+::
+
+    run.json                      format, salt, and the manifest: the plan, and options that all sites share
+    model.json                    shapes, pieces, digests of the frozen weights, shared facts, the first step
+    sites/<number>                the name that has claimed this number
+    names/<name>                  its number, for a site that returns
+    data/<step>/<site>/<piece>    a piece of a site's change
+    offers/<step>/<site>          written after the pieces; <site>.left is a goodbye
+    rounds/<step>                 the record: which offers count, with which weights; never deleted
+    means/<step>/<piece>          the mean of a piece, if the record orders means
+    parts/<step>/<site>/...       anchors and outer optimizer states
+    snapshots/<step>/<site>       their index, written after the parts
+    constants/, constant-parts/   what an exported model needs besides the anchors
+    alone/<step>/<site>, alone-parts/<step>/<site>/...
+                                  the model of a site that has trained alone, for the round in which it returns
+    founder                       the name of the only site that may bring the first model; `dopt host` writes it
+    alive/<site>.<...>            a heartbeat, which the site's next one replaces
+    ended/<site>                  it has finished, so ``min_sites`` does not wait for it
+    readings/<site>/<count>       speed, losses and bytes of a site, only for ``dopt status`` and ``dopt watch``
+    stop/<random>                 written by ``dopt stop``
+
+``<site>`` is the site's number and a random part for each start.
+
+Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
+and records get none of their fields, so that sites of earlier releases can still take part in it.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field, fields
+from functools import cached_property, lru_cache
+from typing import Any
+
+from .client import Checksum, Client, DamagedError, Seal
+
+FORMAT = 2
+RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
+ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
+ALONE, ALONE_PARTS = "alone", "alone-parts"
+SECRET = "DOPT_SECRET"
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
+SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
+
+
+class ForkError(RuntimeError):
+    """Sites have read different records for one round."""
+
+    def __init__(self, url: str, step: int) -> None:
+        super().__init__(
+            f"{url} has two histories at step {step}: it let two sites create one object, or the run was replaced; "
+            "start a new run, with closer=NAME on such a store"
+        )
+
+
+def at(kind: str, step: int, *more: object) -> str:
+    """Return the key or folder of a kind of objects at a step. Keys sort like their steps."""
+    return "/".join([kind, f"{step:010}", *map(str, more)])
+
+
+def step_of(name: str) -> int | None:
+    """Return the step with which a listed name begins; ``None`` for files of others, such as conflict copies."""
+    first = name.partition("/")[0]
+    return int(first) if len(first) == 10 and first.isdecimal() else None
+
+
+def number_of(site: str) -> int:
+    """Return the number of a site, which it keeps when it returns."""
+    return int(site.partition("-")[0])
+
+
+def to_json(value: Any) -> bytes:
+    """Encode plain data."""
+    return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
+
+
+@dataclass(frozen=True)
+class Offer:
+    """A site's contribution to a round. A record repeats it, with a weight or with the reason why it is left out."""
+
+    site: str
+    name: str
+    step: int
+    """Optimizer step of the round."""
+    reached: int = 0
+    """The site's own step: less than ``step`` if its training has ended within the round, and more if it returns from ahead."""
+    samples: float = 0.0
+    """Since the last round of these tensors; 0 means that the offer has no pieces."""
+    steps: int = 0
+    norm: float = 0.0
+    """Norm of the decoded change of the parameters."""
+    loss: float | None = None
+    step_seconds: float = 0.0
+    upload: float = 0.0
+    """Upload speed of the site, in bytes per second."""
+    dropped: float = 0.0
+    """Samples of this start that no record has counted."""
+    done: bool = False
+    """Whether it is the site's last offer."""
+    written: bool = False
+    """Whether the user's code has overwritten the weights. The pieces then hold them as they are, not their change."""
+    parent: str = ""
+    """Hash of the record that the change builds on."""
+    fingerprint: tuple[float, ...] = ()
+    """Some values of the anchors before the round."""
+    problem: str = ""
+    """Reason why the record leaves this offer out."""
+    weight: float = 0.0
+    stretch: float = 1.0
+    """Factor on the change of the parameters, for a site that has taken fewer steps than others."""
+    signs: bool = False
+    """Whether the pieces have one bit for each value, in a run with rounds that fit the link."""
+    masked: bool = False
+    """Whether the site rules out signs: it has masked gradients, or sparse changes."""
+    latency: float = 0.0
+    """Seconds of the site's last round that fewer bits would not shorten; 0 before its first."""
+    transfer: float = 0.0
+    """Seconds for which the pieces of that round were on the link, per bit of a value."""
+    encoding: float = 0.0
+    """Seconds for which the site has computed for that round."""
+    returns: bool = False
+    """Whether the site comes back from training alone. Such an offer has no pieces."""
+    share: float = 0.0
+    """The weight of the returning site's model in the average with the run's; 0 if it brings none."""
+    model: int = 0
+    """The step in the key of that model."""
+    samples_alone: float = 0.0
+    """The samples that this model has seen, and the run's has not."""
+
+    @cached_property
+    def number(self) -> int:
+        """The site's number."""
+        return number_of(self.site)
+
+    def plain(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
+        return {f.name: getattr(self, f.name) for f in fields(self) if getattr(self, f.name) != f.default}
+
+    @classmethod
+    def parse(cls, content: bytes, site: str, step: int) -> Offer:
+        """Read an offer, which a faulty site may have written.
+
+        Raises:
+            DamagedError: the content is no offer, or not that of this site and step.
+        """
+        try:
+            given = json.loads(content)
+            # Only the closer gives weights.
+            offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0, "stretch": 1.0})
+            counts = (offer.reached, offer.steps, offer.model)
+            sizes: tuple[float, ...] = (
+                *counts,
+                offer.samples,
+                offer.norm,
+                offer.step_seconds,
+                offer.upload,
+                offer.dropped,
+            )
+            sizes += (offer.latency, offer.transfer, offer.encoding, offer.samples_alone)
+            flags = (offer.done, offer.written, offer.signs, offer.masked, offer.returns)
+            valid = (
+                (offer.site, offer.step, type(offer.step)) == (site, step, int)
+                and NAME.fullmatch(offer.name) is not None
+                and all(type(count) is int for count in counts)
+                and all(0 <= size < 1e100 for size in sizes)
+                and (not offer.samples if offer.returns else offer.reached <= step and not offer.share)
+                and 0 <= offer.share <= 1
+                and all(map(math.isfinite, (*offer.fingerprint, offer.loss if offer.loss is not None else 0.0)))
+                and all(type(flag) is bool for flag in flags)
+                and type(offer.parent) is str
+                and offer.problem in ("", NOT_FINITE)
+            )
+        except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+            valid = False
+        if not valid:
+            raise DamagedError(f"{at('offers', step, site)} is no offer")
+        return offer
+
+
+DAMAGED, NOT_FINITE, OUTSIZED = "damaged", "not finite", "outsized"
+OTHER_HISTORY, SAME_NAME = "built on another history", "second offer of its name"
+WRITTEN_ALONE = "its weights were overwritten, and those of most sites were not"
+REPLACED = "most sites have overwritten their weights"
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The next round of a run with rounds that fit the link, as the closer of the last one has chosen it."""
+
+    step: int
+    slot: int
+    """Which quarter of the model is sent."""
+    turn: int
+    """Steps from one quarter to the next."""
+    overlap: int
+    """Steps from the send to the apply."""
+    bits: int
+    earlier: list[int]
+    """For each quarter, the step of its last round."""
+    ladder: dict[str, Any]
+    """The state of the :class:`~lightning_dopt.sync.ladder.Ladder`."""
+    stretched: int = 0
+    """Steps for which a site has been behind the run. Turns are longer than the ladder's meanwhile."""
+
+
+@dataclass(frozen=True)
+class Record:
+    """The decision of a round. The first record of a run has no offers, and names the snapshot that it starts from."""
+
+    step: int
+    parent: str = ""
+    offers: tuple[Offer, ...] = ()
+    """In the order in which they are added."""
+    reached: int = 0
+    """The step up to which sites have trained."""
+    step_seconds: float = 0.0
+    """Seconds per step of the fastest site, which sets the pace."""
+    fingerprint: tuple[float, ...] = ()
+    means: bool = False
+    """Whether sites read means of pieces instead of all offers."""
+    snapshot: str = ""
+    """The site that writes a snapshot after this round, if one is due."""
+    tail_rounds: int = 0
+    """Rounds since a snapshot was ordered."""
+    tail_bytes: int = 0
+    """Bytes to download in order to replay the rounds since the last snapshot."""
+    last: bool = False
+    """Whether all its sites have ended. One with a larger ``max_steps`` may continue the run."""
+    stopped: bool = False
+    """Whether ``dopt stop`` has ended the run."""
+    time: float = 0.0
+    """The closer's wall clock, only for ``dopt status``."""
+    setting: Setting | None = None
+    """``None`` if the plan fixes the rounds, and in the first record."""
+    samples: float = 0.0
+    """The samples that the model has seen, at all sites together."""
+    replicas: int = 1
+    """See :meth:`~lightning_dopt.outer.Outer.begin_step`."""
+    returned: str = ""
+    """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
+    digest: str = field(default="", compare=False)
+
+    @property
+    def is_tail(self) -> bool:
+        """Whether training has ended before this round. It takes the plain mean: no later step would undo an overshoot."""
+        return self.reached < self.step
+
+    @property
+    def is_written(self) -> bool:
+        """Whether the round counts written weights. Their mean replaces the anchors, and the outer optimizer starts again."""
+        return any(offer.written for offer in self.counted)
+
+    @cached_property
+    def counted(self) -> list[Offer]:
+        """The offers with a weight."""
+        return [offer for offer in self.offers if offer.weight]
+
+    @cached_property
+    def on_time(self) -> dict[str, Offer]:
+        """The offers for this round itself, by site."""
+        return {offer.site: offer for offer in self.offers if offer.step == self.step}
+
+    @property
+    def merged(self) -> Offer | None:
+        """The offer of the site that has returned, if it brings a model."""
+        offer = self.on_time.get(self.returned)
+        return offer if offer is not None and offer.share else None
+
+    def encode(self) -> bytes:
+        """Return the content of the record's object in the store."""
+        values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
+        for f in fields(self):
+            if f.name in _SINCE_FORMAT_2 and values[f.name] == f.default:
+                del values[f.name]
+        if self.setting is not None:
+            values["setting"] = asdict(self.setting)
+        return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
+
+
+_SINCE_FORMAT_2 = ("setting", "samples", "replicas", "returned")
+
+
+@lru_cache(maxsize=2)  # simulated sites share a process
+def parse_record(content: bytes) -> Record:
+    """Read a record."""
+    given = json.loads(content)
+    given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
+    given["fingerprint"] = tuple(given["fingerprint"])
+    if "setting" in given:
+        given["setting"] = Setting(**given["setting"])
+    return Record(**given, digest=hashlib.sha256(content).hexdigest())
+
+
+async def read_record(client: Client, step: int, expected: bool = False) -> Record | None:
+    """Return the record of a round; ``None`` while it is open. ``expected``: see :meth:`Client.read_expected`."""
+    content = await client.read_whole(at("rounds", step), expected)
+    return None if content is None else parse_record(content)
+
+
+def steps_in(names: Iterable[str]) -> list[int]:
+    """Return the distinct steps of listed names, in order."""
+    return sorted({step for step in map(step_of, names) if step is not None})
+
+
+def run_object(manifest: dict[str, Any], secret: str | None, salt: bytes) -> bytes:
+    """Return the content of ``run.json``. With a secret only format and salt can be read without it."""
+    if secret is None:
+        return to_json({"format": FORMAT, "manifest": manifest})
+    sealed = Seal(secret, salt).wrap(RUN, to_json(manifest))
+    return to_json({"format": FORMAT, "salt": salt.hex(), "sealed": base64.b64encode(sealed).decode()})
+
+
+async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
+    """Return the manifest of a run with its ``format``, and let the client use its seal; ``None`` if the store has no run.
+
+    Raises:
+        ValueError: the secret is wrong, missing or not expected, or the run is of a newer release.
+    """
+    client.envelope, url = Checksum(), client.store.url
+    content = await client.read_whole(RUN)
+    if content is None:
+        return None
+    run = json.loads(content)
+    if run["format"] not in range(1, FORMAT + 1):
+        raise ValueError(
+            f"{url}: the run has format {run['format']}, this release reads up to {FORMAT}; update lightning_dopt"
+        )
+    if "sealed" not in run:
+        if secret is not None:
+            raise ValueError(f"{url}: {SECRET} is set, but the run is not sealed; unset it, or start a new run")
+        return dict(run["manifest"], format=run["format"])
+    if secret is None:
+        raise ValueError(f"{url}: the run is sealed; set {SECRET} to its secret")
+    seal = Seal(secret, bytes.fromhex(run["salt"]))
+    manifest = seal.unwrap(RUN, base64.b64decode(run["sealed"]))
+    if manifest is None:
+        raise ValueError(f"{url}: {SECRET} is not the secret of this run")
+    client.envelope = seal
+    return dict(json.loads(manifest), format=run["format"])

@@ -1,0 +1,280 @@
+"""The speed of a site against the run: which steps it skips, so that no round waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from statistics import median, median_high
+
+from lightning_dopt.sync.ladder import FRAGMENTS, TURNS
+
+from . import fitting, log
+from .closing import BEATING_SITES, Timing
+from .heartbeats import BEHIND_SILENCE, Heartbeats
+from .history import History
+from .log import Offer, at, read_record
+from .tasks import Tasks
+
+SLACK = 1.1
+"""A site that is slower than the fastest by less than this factor takes all steps."""
+MARGIN = 1.04
+"""In fitted rounds a slow site takes itself for slower by this factor. So it drifts ahead, and waits instead of the fast ones."""
+HOPELESS = 8
+"""Rounds of the greatest length that a site may miss, before it stops asking for long rounds."""
+ADVICE = 2.0, 16
+"""A site that is slower than the fastest by this factor, for so many rounds in a row, advises a smaller batch."""
+_SURE_STEPS = 5  # their median is not that of a first step, which compiles the model
+_UNKNOWN_ROUND = 20.0
+"""Seconds that are assumed for a round before any step was measured."""
+
+
+class Pace:
+    """Measures the steps of a site, and looks out for sites that are ahead of it.
+
+    Args:
+        history: History of this site.
+        heartbeats: Heartbeats of the run.
+        tasks: Background tasks of this site.
+        step: Returns the step of the run that this site has reached.
+    """
+
+    def __init__(self, history: History, heartbeats: Heartbeats, tasks: Tasks, step: Callable[[], int]) -> None:
+        self.history, self.heartbeats, self.tasks, self.step = history, heartbeats, tasks, step
+        self.member, self.client = history.member, history.client
+        self.upload_rate = 0.0
+        """Bytes per second of this site's last upload."""
+        self.uploads: deque[tuple[int, float]] = deque(maxlen=16)
+        """Bytes and seconds of its last uploads."""
+        self.offered = -1
+        """The step of this site's last offer that is in the store."""
+        self.requests: deque[float] = deque(maxlen=3)
+        """Seconds of this site's last small requests."""
+        self.encoding = 0.0
+        """Seconds for which it has encoded its last change."""
+        self.byte_seconds = 0.0
+        """Seconds for which a byte of its last change has kept the link busy, without the time of the requests."""
+        self.is_alone = False
+        """Whether this site has given up waiting for the store. The round that it was in says nothing about its link."""
+        self._latency = self._transfer = 0.0
+        self._byte_times: deque[float] = deque(maxlen=FRAGMENTS)
+        self._seconds: deque[float] = deque(maxlen=min(max(self.member.layout.period, 5), 100))
+        self._stride = 1.0
+        self._owed = 0.0
+        """Steps of the run that have passed during this site's steps, and that it has not skipped yet."""
+        self._hurries = False
+        self._missed = self._slow_rounds = 0
+        self._watch: asyncio.Future[None] | None = None
+        self._search: asyncio.Future[None] | None = None
+        self._lag = 0
+        """Steps that the others were found ahead in this round, and that this site has not skipped yet."""
+
+    def stepped(self, seconds: float) -> None:
+        """Note the time of an optimizer step."""
+        self._seconds.append(seconds)
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether this site has taken a step since it joined."""
+        return bool(self._seconds)
+
+    @property
+    def step_seconds(self) -> float:
+        """The median time of this site's steps; 0 before the first."""
+        return median(self._seconds.copy()) if self._seconds else 0.0  # training appends in another thread
+
+    @property
+    def offers_ahead(self) -> bool:
+        """Whether this site is slow, and offers before each step in the rounds that the run reaches during that step."""
+        is_paced = self.member.layout.fitted and self.member.options.pace
+        return is_paced and 1.0 < self._stride <= fitting.SLOWEST
+
+    @property
+    def stride(self) -> int:
+        """Steps of the run that pass during the next step of this site, in fitted rounds."""
+        return math.floor(self._owed_after_a_step())
+
+    def _owed_after_a_step(self) -> float:
+        stride = MARGIN * self._stride
+        return min(self._owed + stride, 2 * stride)
+
+    def travelled(self, seconds: float, on_link: float, nbytes: int, bits: int) -> None:
+        """Note the times of a round, from the send to the result, and without the wait for other sites.
+
+        Args:
+            seconds: The whole time.
+            on_link: The part in which pieces were on their way.
+            nbytes: Length of this site's pieces.
+            bits: Their bits for each value.
+        """
+        if self.is_alone:
+            return
+        request = min(self.requests, default=0.0)
+        bulk = min(max(on_link - 2 * request, 0.0), seconds)  # one request up, and one down
+        # A busy processor delays some transfers. Fewer bits would not help there, so only the best recent rate counts.
+        self._byte_times.append(bulk / nbytes)
+        bulk = min(self._byte_times) * nbytes
+        self._latency = max(seconds - bulk, request, 1e-6)
+        self._transfer = bulk / bits
+        self.byte_seconds = bulk / nbytes
+
+    def with_times(self, offer: Offer) -> Offer:
+        """Add to an offer the times that fitted rounds follow."""
+        latency, transfer, encoding = (round(time, 6) for time in (self._latency, self._transfer, self.encoding))
+        return replace(offer, latency=latency, transfer=transfer, encoding=encoding)
+
+    def timing(self) -> Timing:
+        """Return the polling intervals and the grace period of the next round."""
+        head, due = self.history.head, self.history.round
+        step_seconds = head.step_seconds or self.step_seconds
+        seconds = step_seconds * (due.step - max(head.step, head.reached))
+        rates = [offer.upload for offer in head.counted if offer.upload] or [self.upload_rate or math.inf]
+        grace = self.member.options.grace
+        timing = Timing.of(seconds, len(head.offers), grace, due.nbytes / median_high(rates))
+        if not self.member.layout.fitted or grace is not None:
+            return timing
+        # A site may be ahead by the overlap, and loses nothing in it. A slow one can only offer between two of its steps.
+        steps = [
+            offer.step_seconds for offer in head.offers if not fitting.is_too_slow(offer.step_seconds, step_seconds)
+        ]
+        slowest = max(steps, default=0.0)
+        return replace(timing, grace=timing.grace + due.delay * step_seconds + slowest - min(steps, default=0.0))
+
+    def beat(self) -> float:
+        """Return the time until this site's next heartbeat."""
+        due, seconds = self.history.round, self.history.head.step_seconds or self.step_seconds
+        step = due.following if self.offered >= due.step else due.step
+        return self.timing().beat(max(step - self.step(), 0) * seconds if seconds else _UNKNOWN_ROUND / 4)
+
+    def skips(self, left: int) -> int:
+        """Return the number of steps to skip now, of those that are ``left`` until the next sync.
+
+        A slow site spreads as many steps over a round as fit into it. If the round has closed, it takes only one more.
+        """
+        if not self.member.options.pace:
+            return 0
+        if self.member.layout.fitted:
+            return self._fitted_skips(left)
+        lag = max(min(self._lag, left - 1), 0)
+        self._lag -= lag
+        left -= lag
+        closed = self._watch is not None and self._watch.done()
+        takes = 1 if closed else max(1, math.floor(left / self._stride + 1e-9))
+        return lag + max(left - 1 - math.ceil((takes - 1) * self._stride - 1e-9), 0)
+
+    def _fitted_skips(self, left: int) -> int:
+        """A part of a step, and steps that cannot be skipped now, are carried over."""
+        if self._hurries:
+            return max(left - 1, 0)
+        if self._stride == 1.0:
+            self._owed = 0.0
+            return 0
+        self._owed = self._owed_after_a_step()
+        passed = max(min(math.floor(self._owed), left), 1)
+        self._owed -= passed
+        return passed - 1
+
+    def compare(self, own: Offer | None) -> None:
+        """Compare this site's speed with that of the last record, which has the site's ``own`` offer if that was on time."""
+        fastest = self.history.head.step_seconds
+        seconds = own.step_seconds if own is not None else self.step_seconds  # best measured in the same round
+        ratio = seconds / fastest if fastest else 1.0
+        self._stride = ratio if ratio > SLACK else 1.0
+        if self.member.layout.fitted and self.member.options.pace:
+            self._advise(ratio)
+
+    def _advise(self, ratio: float) -> None:
+        factor, rounds = ADVICE
+        if self._slow_rounds >= rounds:  # it is said once
+            return
+        self._slow_rounds = self._slow_rounds + 1 if ratio >= factor else 0
+        if ratio > fitting.SLOWEST and len(self._seconds) >= _SURE_STEPS:  # it takes part in few rounds
+            self._slow_rounds = rounds
+        if self._slow_rounds < rounds:
+            return
+        slower = f"its steps take {ratio:.1f} times as long as those of the fastest site"
+        batch = f"give it 1/{round(ratio)} of its batch size"
+        if ratio > fitting.SLOWEST:
+            self.client.warn(f"{slower}, so no round waits for it, and it adds nothing; {batch}")
+        else:
+            self.client.say(f"{slower}, so it skips some; to keep its changes fresh, {batch}")
+
+    def falls_behind(self) -> None:
+        """Ask for longer rounds, unless they would not help, or would cost the run more than this site adds."""
+        head = self.history.head
+        if head.setting is not None and head.setting.turn == TURNS[-1]:
+            self._missed += 1
+        is_hopeless = self._missed > HOPELESS or fitting.is_too_slow(self.step_seconds, head.step_seconds)
+        self.heartbeats.is_behind = self.member.layout.fitted and not is_hopeless
+
+    def keeps_up(self) -> None:
+        """Stop asking for longer rounds, because a change of this site has come on time."""
+        self.heartbeats.is_behind = False
+        self._missed = 0
+
+    def watch(self, joins: bool = False, late: bool = False) -> None:
+        """Look out for the end of the next round during training, in case this site is behind the others.
+
+        Args:
+            joins: Whether this site begins within a round. It then looks for the offers of the others, who need not wait for it.
+            late: Whether this site was late for the last round. Then, and if it joins, it skips to the step of the others.
+        """
+        if self.member.layout.fitted:  # turns are too short to look around in them: it offers after one step
+            self._hurries = late or (joins and self.history.head.step > self.member.start)
+            if self._hurries:
+                self._search = self.tasks.spawn(self._bound_the_step())
+            return
+        if not self.member.options.pace:
+            return
+        self._watch = self.tasks.spawn(self._end_of_round(self.history.round.step, joins))
+        if (joins or late) and self.history.head.step_seconds and self.heartbeats_wanted():
+            self._search = self.tasks.spawn(self._find_others())
+
+    def heartbeats_wanted(self) -> bool:
+        """Return whether sites write heartbeats now. Files of a synchronized folder appear too irregularly."""
+        # Before a record has counted the sites, only this site's own number tells how many there are.
+        may_be_many = not self.history.head.offers and self.member.number >= BEATING_SITES
+        return self.member.options.closer is None and self.timing().beats and not may_be_many
+
+    def rest(self) -> None:
+        """Stop looking out, because this site has reached the end of the round."""
+        for task in (self._watch, self._search):
+            if task is not None:
+                task.cancel()
+        self._watch = self._search = None
+        self._lag = 0
+        self._hurries = False
+
+    async def _bound_the_step(self) -> None:
+        """Stop asking for long rounds during a step that takes very long, as one that compiles the model does."""
+        await asyncio.sleep(max(BEHIND_SILENCE, fitting.SLOWEST * self.history.head.step_seconds))
+        self.heartbeats.is_behind = False
+
+    async def _end_of_round(self, step: int, joins: bool) -> None:
+        member = self.member
+        while True:
+            timing = self.timing()
+            await asyncio.sleep(
+                max((timing.round or _UNKNOWN_ROUND) / (20 if joins else 4), timing.poll * (1 if joins else 10))
+            )
+            if joins:
+                offered = filter(log.SITE.fullmatch, await self.client.names(at("offers", step)))
+                is_first = self.history.head.step == member.start  # no speeds are known
+                nearly_done = is_first and 4 * (step - self.step()) <= member.layout.period
+                if not nearly_done and any(log.number_of(site) != member.number for site in offered):
+                    return
+            elif await read_record(self.client, step) is not None:
+                return
+
+    async def _find_others(self) -> None:
+        """Wait for a new heartbeat: one that is in the store already may be that of a dead site."""
+        pause = self.timing().beat() / 2
+        await self.heartbeats.look()
+        while True:
+            await asyncio.sleep(pause)
+            if new := await self.heartbeats.look():
+                since = math.ceil(pause / self.history.head.step_seconds)
+                self._lag = max(max(beat.step for beat in new) + since - self.step(), 0)
+                return

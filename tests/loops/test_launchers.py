@@ -1,0 +1,88 @@
+"""A worker dies, and the launcher starts a run again that ends as if it had not."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.loops.jobs import fit_epochs
+from tests.support import forked
+from tests.support.ports import free_port
+from tests.support.trainer_tools import on_ranks
+
+pytestmark = pytest.mark.trainer
+ROOT = Path(__file__).parents[2]
+
+SETUP = """
+import os, signal, sys, torch
+import lightning_dopt
+
+rank, dies = int(os.environ["RANK"]), sys.argv[1] == "dies" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+torch.manual_seed(rank)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1))
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+steps, taken = 1010, []
+
+
+def loss(step):
+    if dies and rank == 1 and step == 1005:
+        os.kill(os.getpid(), signal.SIGKILL)
+    taken.append(step)
+    return (model(torch.randn(4, 4)) - 1).square().mean()
+"""
+
+
+def test_torchrun_starts_the_loop_of_the_guide_again(tmp_path):
+    page = (ROOT / "docs/guides/other_loops.md").read_text()
+    block = next(each for each in re.findall(r"```python no-run\n(.*?)```", page, re.DOTALL) if "run.resume" in each)
+    block = block.replace('"slow_link"', "dopt.plans.slow_link(4)")  # rounds that follow the link depend on times
+    script = f"{SETUP}\n{block}\ntorch.save((model.state_dict(), taken[0]), f'{{rank}}.pt')"
+    script = script.replace("1010", "20").replace("1005", "15").replace("1000", "6")
+    for way in ("whole", "dies"):
+        (tmp_path / way).mkdir()
+        (tmp_path / way / "train.py").write_text(script)
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--max-restarts=1"]
+        place = ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--local-addr=127.0.0.1"]
+        environment = os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+        forked.run([*torchrun, *place, "train.py", way], tmp_path / way, environment)
+    whole, _ = torch.load(tmp_path / "whole/0.pt")
+    for rank in range(2):
+        again, first = torch.load(tmp_path / f"dies/{rank}.pt")
+        assert first == 12
+        assert all(torch.equal(again[name], whole[name]) for name in whole)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_ray_train_starts_a_trainer_again(tmp_path):
+    """Ray runs in a network namespace with only loopback: it would probe other addresses to find its own, and its cloud."""
+    if importlib.util.find_spec("ray") is None:  # an import would leave Ray in this process
+        pytest.importorskip("ray")
+    alone = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
+    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.run([*alone, "true"]).returncode:
+        pytest.skip("Ray is only started in a network namespace")
+    environment = os.environ | {
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on any system: the node's address is loopback
+        "RAY_enable_worker_prestart": "0",
+        "RAY_worker_niceness": "0",  # or other tests starve them
+        "GLOO_SOCKET_IFNAME": "lo",
+        "PYTHONPATH": str(ROOT),
+    }
+    job = [sys.executable, "-m", "tests.loops.ray_job", tmp_path]
+    command = [*alone, "sh", "-c", 'ip link set lo up && "$@"', "-", *job]
+    ended = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=850)
+    assert ended.returncode == 0, ended.stderr[-6000:]
+    for rank, (whole, _) in enumerate(on_ranks(lambda rank: fit_epochs())):
+        again, first = torch.load(tmp_path / f"{rank}.pt")
+        assert first == 11
+        assert torch.equal(again, whole)
