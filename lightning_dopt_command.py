@@ -13,7 +13,10 @@ if TYPE_CHECKING:
     from lightning_dopt._command import (
         LIGHTNING,
         BadInputError,
+        Refusal,
+        RefusalError,
         __version__,
+        as_refusal,
         emulated,
         main,
         overview,
@@ -27,7 +30,10 @@ if TYPE_CHECKING:
     __all__ = [
         "LIGHTNING",
         "BadInputError",
+        "Refusal",
+        "RefusalError",
         "__version__",
+        "as_refusal",
         "emulated",
         "main",
         "overview",

@@ -19,6 +19,7 @@ from lightning_dopt.compress import Identity, Sign
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.outer.shaping import Message, Sender, Shaping
 from lightning_dopt.sync import checks
@@ -168,8 +169,8 @@ class Plan(Part):
             Each steps its share of the anchor, and one more all-gather inside the site joins the shares. Results are the same.
         last_round: Whether training ends with one more round for the steps that have not been sent, after which all replicas
             take the anchor. The final model then costs the bytes of a round with its codec, instead of a mean in float32.
-        fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.sync.ladder`. Needs the
-            two fragments and the codec of ``slow_link()``; each fragment is sent in two halves. The syncs run
+        fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.sync.ladder`.
+            Needs the two fragments and the codec of ``slow_link()``; each fragment is sent in two halves. The syncs run
             as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
 
     Raises:
@@ -204,7 +205,7 @@ class Plan(Part):
         self.compare_every = check_int("Plan", "compare_every", compare_every, 0)
         slots = {sync.what.slot for sync in self.syncs}
         if compare_every and ("gradients" not in slots or slots & {"parameters", "tracker", "optimizer"}):
-            raise ValueError(
+            raise RefusalError(
                 f"Plan(compare_every={compare_every}): replicas of this plan may differ; only those of plans that average "
                 "gradients in every step and nothing else are equal"
             )
@@ -224,11 +225,11 @@ class Plan(Part):
             if not any(c.remembers and sync.what.slot in c.slots for c in self.corrections):
                 checks.warn_of_loss(sync)
             if sync.what.slot == "gradients" and sync.codec.codes_values and not self._tracks(sync):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(what='gradients', codec={sync.codec!r}): use ErrorFeedback or EF21 for gradients"
                 )
             if sync.what.slot in ("tracker", "reference") and not self._tracks(sync):
-                raise ValueError(f"Sync(what={sync.what.slot!r}): no correction of the plan sends a {sync.what.slot}")
+                raise RefusalError(f"Sync(what={sync.what.slot!r}): no correction of the plan sends a {sync.what.slot}")
 
     def guarded(
         self, checksum: bool = True, on_nonfinite: OnNonfinite = "raise", compare_every: int | None = None
@@ -317,28 +318,28 @@ class Plan(Part):
             sync.combine.check_size(sync, n)
             mean = sync.topology.is_mean(n)
             if sync.transport != "auto" and not mean:
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(topology={sync.topology!r}, transport={sync.transport!r}): {n} ranks exchange messages with neighbors, "
                     "use transport='auto' or topology=Complete()"
                 )
             if not sync.topology.row_stochastic(n) and not sync.combine.normalizes and not self._tracks(sync):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(topology={sync.topology!r}): rows do not sum to one with {n} ranks; use combine=PushSum()"
                 )
             if sync.signal == "delta" and not (mean or sync.topology.agrees):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(signal='delta', topology={sync.topology!r}): anchors of ranks that do not all exchange messages drift "
                     "apart; use signal='value' (with codec=Difference(...) if it is lossy) or topology=Complete()"
                 )
             changing = sync.topology.period(n) != 1
             if sync.codec.neighbor_copies and changing and not sync.topology.doubly_stochastic(n):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(codec={sync.codec!r}, topology={sync.topology!r}): over a changing graph {type(sync.codec).__name__} "
                     "needs columns that sum to one; use a doubly stochastic topology such as OnePeerExponential(), or an "
                     "exact codec"
                 )
             if sync.codec.static and changing:
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(codec={sync.codec!r}, topology={sync.topology!r}): {type(sync.codec).__name__} needs a graph that does "
                     "not change; use Ring() or another static topology"
                 )
@@ -354,7 +355,7 @@ class Plan(Part):
             if checks.depends_on_size(sync.apply):
                 checks.warn_of_delay(sync, n, stacklevel=4)
             if sync.what.slot == "gradients" and not (mean or sync.topology.one_result or mixes_parameters):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(what='gradients', topology={sync.topology!r}): replicas would drift apart; use topology=Complete() or "
                     "add a sync of the parameters"
                 )

@@ -13,6 +13,10 @@ from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
 
+from .errors import Refusal as Refusal
+from .errors import RefusalError as RefusalError
+from .errors import as_refusal as as_refusal
+
 __version__ = "0.2.0"
 """The version of ``lightning_dopt``, where ``dopt --version`` finds it without torch."""
 
@@ -84,7 +88,7 @@ COMMANDS = (
 )
 
 
-class BadInputError(Exception):
+class BadInputError(Refusal):
     """Invalid input; the message says what is wrong."""
 
 

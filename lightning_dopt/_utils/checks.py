@@ -7,6 +7,8 @@ from datetime import timedelta
 from difflib import get_close_matches
 from typing import Any, TypeVar
 
+from lightning_dopt.errors import RefusalError
+
 T = TypeVar("T")
 
 
@@ -17,7 +19,7 @@ def check_int(owner: str, name: str, value: Any, minimum: int) -> int:
         ValueError: otherwise, naming ``owner(name=value)`` and the allowed range.
     """
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        raise ValueError(f"{owner}({name}={value!r}): must be an integer of at least {minimum}")
+        raise RefusalError(f"{owner}({name}={value!r}): must be an integer of at least {minimum}")
     return value
 
 
@@ -41,7 +43,7 @@ def check_float(
     below = number and (value < high if open_high else value <= high)
     if not (above and below):
         left, right = "(" if open_low else "[", ")" if open_high or high == float("inf") else "]"
-        raise ValueError(f"{owner}({name}={value!r}): must be a number in {left}{low:g}, {high:g}{right}")
+        raise RefusalError(f"{owner}({name}={value!r}): must be a number in {left}{low:g}, {high:g}{right}")
     return float(value)
 
 
@@ -53,7 +55,7 @@ def check_choice(owner: str, name: str, value: Any, allowed: Iterable[str]) -> s
     """
     choices = list(allowed)
     if value not in choices:
-        raise ValueError(f"{owner}({name}={value!r}): must be one of {', '.join(map(repr, choices))}")
+        raise RefusalError(f"{owner}({name}={value!r}): must be one of {', '.join(map(repr, choices))}")
     return str(value)
 
 
@@ -64,7 +66,7 @@ def check_flag(owner: str, name: str, value: bool) -> bool:
         ValueError: otherwise.
     """
     if not isinstance(value, bool):
-        raise ValueError(f"{owner}({name}={value!r}): must be True or False")
+        raise RefusalError(f"{owner}({name}={value!r}): must be True or False")
     return value
 
 
@@ -77,7 +79,7 @@ def check_duration(owner: str, name: str, value: timedelta | float) -> timedelta
     if isinstance(value, (int, float)) and not isinstance(value, bool) and 0 < value < timedelta.max.total_seconds():
         return timedelta(seconds=value)
     if not isinstance(value, timedelta) or value <= timedelta(0):
-        raise ValueError(f"{owner}({name}={value!r}): must be longer than zero, in seconds or as a timedelta")
+        raise RefusalError(f"{owner}({name}={value!r}): must be longer than zero, in seconds or as a timedelta")
     return value
 
 

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from lightning_dopt._utils import names as _names
 from lightning_dopt._utils.checks import did_you_mean, find
+from lightning_dopt.errors import RefusalError
 
 P = TypeVar("P", bound="Part")
 
@@ -79,14 +80,14 @@ def as_part(
     make = find(value, makers) if isinstance(value, str) else None
     make = make or next((maker for maker in makers.values() if maker is value), None)
     if make is None and isinstance(value, str):
-        raise ValueError(f"{owner}({option}={value!r}): {did_you_mean(value, makers)}")
+        raise RefusalError(f"{owner}({option}={value!r}): {did_you_mean(value, makers)}")
     if make is None:
         name, maker = next((name, maker) for name, maker in makers.items() if not _needed(maker))
-        raise ValueError(
+        raise RefusalError(
             f"{owner}({option}={value!r}): must be a {kind.__name__}, such as {maker.__name__}() or {name!r}"
         )
     if needed := _needed(make):
-        raise ValueError(f"{owner}({option}={make.__name__!r}): needs arguments, {make.__name__}({needed[0]}=...)")
+        raise RefusalError(f"{owner}({option}={make.__name__!r}): needs arguments, {make.__name__}({needed[0]}=...)")
     return make()
 
 

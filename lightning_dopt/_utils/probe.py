@@ -156,14 +156,7 @@ def failure(error: Exception) -> str:
     Raises:
         Exception: the error itself, if it says nothing about the module: one of communication, or a refusal of this package.
     """
-    from_here = type(error).__module__.startswith("lightning_dopt")
-    traceback = error.__traceback__
-    while traceback is not None and traceback.tb_next is not None:
-        traceback = traceback.tb_next
-    raised_here = traceback is not None and traceback.tb_frame.f_globals.get("__name__", "").startswith(
-        "lightning_dopt."
-    )
-    if from_here or (raised_here and type(error) is ValueError):
+    if type(error).__module__.startswith("lightning_dopt"):
         raise error
     return f"{type(error).__name__}: {(str(error).splitlines() or [''])[0]}"
 

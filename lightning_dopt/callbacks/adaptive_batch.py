@@ -15,6 +15,7 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.callbacks.run_state import engine_of
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.distance import gathered_sketches
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 
 _SEED = 0x5EED
@@ -63,18 +64,18 @@ class AdaptiveBatch(Callback):
         """Refuse unsupported options; continue from a checkpoint."""
         engine = engine_of(trainer, "AdaptiveBatch")
         if not pl_module.automatic_optimization:
-            raise ValueError("AdaptiveBatch: accumulates gradients, which needs automatic optimization")
+            raise RefusalError("AdaptiveBatch: accumulates gradients, which needs automatic optimization")
         if any(sync.what.slot == "gradients" for sync in engine.plan):
-            raise ValueError(
+            raise RefusalError(
                 "AdaptiveBatch: the plan averages gradients, so their noise cannot be measured; use local updates"
             )
         if engine.passes > 1:
-            raise ValueError(
+            raise RefusalError(
                 "AdaptiveBatch: a correction of the plan takes two passes on one batch, which does not work with accumulation"
             )
         pace = getattr(trainer.strategy, "pace", None)
         if pace is not None:
-            raise ValueError(f"ReplicaStrategy(pace={pace!r}): AdaptiveBatch needs every rank at every step")
+            raise RefusalError(f"ReplicaStrategy(pace={pace!r}): AdaptiveBatch needs every rank at every step")
         if self._now is None:
             self._first = self._now = trainer.accumulate_grad_batches
             self.requested = max(self.requested, float(self._first))

@@ -9,6 +9,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.callbacks.health_report import HealthReport
 from lightning_dopt.callbacks.run_state import engine_of
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.replica.batch_times import SharedTimes
@@ -53,7 +54,7 @@ class CommHealth(Callback):
         """Refuse strategies with ranks that take different steps."""
         strategy = trainer.strategy
         if stage == "fit" and (not isinstance(strategy, ReplicaStrategy) or strategy.steps_alone or strategy.tolerant):
-            raise ValueError(
+            raise RefusalError(
                 "CommHealth: needs a ReplicaStrategy with on_lost_peer='end' and ranks that take the same steps, "
                 f"not {type(strategy).__name__}"
             )

@@ -10,6 +10,7 @@ from lightning_dopt._earlier import formats
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.callbacks.low_rank import LowRank
 from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.account import Account
 from lightning_dopt.privacy.budget import Budget
@@ -84,23 +85,23 @@ class DifferentialPrivacy(Callback):
         if noise_multiplier is not None:
             noise_multiplier = check_float(name, "noise_multiplier", noise_multiplier, 0.0, open_high=True)
         elif max_epsilon is None or estimator is not None:
-            raise ValueError(f"{name}(noise_multiplier=None): needs max_epsilon, and no estimator")
+            raise RefusalError(f"{name}(noise_multiplier=None): needs max_epsilon, and no estimator")
         self.noise_multiplier = noise_multiplier
         self.max_grad_norm = check_float(name, "max_grad_norm", max_grad_norm, 0.0, open_low=True)
         if noise_multiplier != 0 and max_grad_norm == math.inf:
-            raise ValueError(f"{name}(max_grad_norm=inf): must be finite, or noise_multiplier=0")
+            raise RefusalError(f"{name}(max_grad_norm=inf): must be finite, or noise_multiplier=0")
         self.delta = check_float(name, "delta", delta, 0.0, 1.0, open_low=True, open_high=True)
         if max_epsilon is not None:
             check_float(name, "max_epsilon", max_epsilon, 0.0, open_low=True)
         self.max_epsilon = max_epsilon
         if not isinstance(estimator, (Diff2, type(None))):
-            raise ValueError(f"{name}(estimator={estimator!r}): must be None or a Diff2")
+            raise RefusalError(f"{name}(estimator={estimator!r}): must be None or a Diff2")
         self.estimator = estimator
         self.at_once = check_int(name, "at_once", at_once, 1)
         self.seed = None if seed is None else check_int(name, "seed", seed, 0)
         self.private_validation = check_flag(name, "private_validation", private_validation)
         if isinstance(public, str) or not all(isinstance(pattern, str) for pattern in public):
-            raise ValueError(f"{name}(public={public!r}): must be a list of names or patterns")
+            raise RefusalError(f"{name}(public={public!r}): must be a list of names or patterns")
         self.public = tuple(public)
         self._account = Account(self.delta)
         self._mechanism = Mechanism(self._options(), self._account)

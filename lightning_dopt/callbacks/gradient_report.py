@@ -14,6 +14,7 @@ from lightning_dopt.callbacks.gradient_advice import GradientFindings
 from lightning_dopt.callbacks.gradient_measures import BUCKETS, GradientMeasure
 from lightning_dopt.checkpoints._private_loops import accumulates
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.optim.curvature import largest_curvature
 from lightning_dopt.strategies.elastic import ElasticStrategy
@@ -72,7 +73,7 @@ class GradientReport(Callback):
         if stage == "fit":
             check_one_loss("GradientReport", trainer)
         if stage == "fit" and self.curvature and not pl_module.automatic_optimization:
-            raise ValueError("GradientReport(curvature=True): needs automatic optimization")
+            raise RefusalError("GradientReport(curvature=True): needs automatic optimization")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Begin a report."""

@@ -10,6 +10,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.tensors import at_least_float32
 from lightning_dopt.callbacks.run_state import engine_of
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.audit import Finding, GenerativePrior, Neighbor, Prior, audit, draw
 from lightning_dopt.privacy.audit.finding import Attack
@@ -82,11 +83,11 @@ class LeakageAudit(Callback):
             return
         strategy = trainer.strategy
         if not isinstance(strategy, ReplicaStrategy) or strategy.steps_alone or strategy.divides_loss:
-            raise ValueError(
+            raise RefusalError(
                 f"LeakageAudit: needs ranks that follow a plan together, as with ReplicaStrategy, not {type(strategy).__name__}"
             )
         if not pl_module.automatic_optimization:
-            raise ValueError("LeakageAudit: computes gradients by training_step, which needs automatic optimization")
+            raise RefusalError("LeakageAudit: computes gradients by training_step, which needs automatic optimization")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Begin, and refuse at once what an audit would fail on later."""

@@ -16,6 +16,7 @@ from lightning_dopt._utils.identity import difference
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.checkpoints.format import stamp
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import (
@@ -65,7 +66,7 @@ class LocalLearning(Callback):
     ) -> None:
         self.rule = as_part(NAME, "rule", rule, LocalRule)
         if isinstance(cuts, str) or not isinstance(cuts, int | Sequence):
-            raise ValueError(f"{NAME}(cuts={cuts!r}): must be a number of blocks, or a list of indices or names")
+            raise RefusalError(f"{NAME}(cuts={cuts!r}): must be a number of blocks, or a list of indices or names")
         self.cuts = check_int(NAME, "cuts", cuts, 1) if isinstance(cuts, int) else list(cuts)
         self.network = network
         self.blocks: LocalBlocks | None = None
@@ -107,15 +108,15 @@ class LocalLearning(Callback):
 
     def _check(self, trainer: Trainer, module: LightningModule) -> None:
         if isinstance(trainer.strategy, PipelineStrategy):
-            raise ValueError(f"{NAME}: use PipelineStrategy(schedule='local') without this callback")
+            raise RefusalError(f"{NAME}: use PipelineStrategy(schedule='local') without this callback")
         check_one_loss(NAME, trainer)
         kind = type(module).__name__
         if not module.automatic_optimization:
-            raise ValueError(f"{NAME}: {kind} optimizes by hand, but blocks need automatic optimization")
+            raise RefusalError(f"{NAME}: {kind} optimizes by hand, but blocks need automatic optimization")
         if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-            raise ValueError(f"{NAME}: {kind}.training_step takes an iterator; it must take a batch")
+            raise RefusalError(f"{NAME}: {kind}.training_step takes an iterator; it must take a batch")
         if _private.is_compiled(module):
-            raise ValueError(f"{NAME}: {kind} is compiled, but its step is run for each block; compile its layers")
+            raise RefusalError(f"{NAME}: {kind} is compiled, but its step is run for each block; compile its layers")
 
     def _begin(self, trainer: Trainer, module: LightningModule) -> None:
         """Cut the network, and add the heads to the module and its optimizer."""
@@ -125,7 +126,7 @@ class LocalLearning(Callback):
             self.blocks = LocalBlocks(self._replay.network, self.cuts, example, self.rule)
         except ValueError as error:
             text = str(error).replace("cut(at=", f"{NAME}(cuts=").replace("LocalBlocks(", f"{NAME}(")
-            raise ValueError(text.replace("Replay(", f"{NAME}(")) from None
+            raise RefusalError(text.replace("Replay(", f"{NAME}(")) from None
         self._final = None
         self._undo.append(attached(module, self.blocks.heads))
         self._undo.append(replaced(module, "training_step", self._in_blocks(module, module.training_step)))
@@ -172,7 +173,7 @@ class LocalLearning(Callback):
         def forward(*given: Any, **named: Any) -> Any:
             inputs = [*given, *named.values()]
             if steps or len(inputs) != 1 or not isinstance(inputs[0], Tensor):
-                raise ValueError(
+                raise RefusalError(
                     f"{NAME}(network={self.network!r}): must be called once, with one tensor and nothing else"
                 )
             steps.append(blocks.rule.step(blocks, inputs[0], loss))
@@ -181,7 +182,7 @@ class LocalLearning(Callback):
         with replaced_forward(module, replay.network, forward, None):
             result = step(batch, batch_idx, *args, **kwargs)
         if not steps:
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}(network={self.network!r}): {type(module).__name__}.training_step does not call it"
             )
         if blocks.losses:
@@ -235,7 +236,7 @@ class LocalLearning(Callback):
         entry = migrated("local learning", checkpoint[KEY]) if checkpoint.get(KEY) else {}
         cuts = [block.names[0] for block in self.blocks.blocks[1:]]
         if entry and (entry["cuts"] != cuts or difference(entry["identity"]["rule"], self.rule, "rule")):
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}(rule={self.rule!r}, cuts={cuts}): the checkpoint was saved with rule={entry['rule']}, cuts={entry['cuts']}"
             )
         if entry:

@@ -14,6 +14,7 @@ from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import migrated
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm import plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.method import Method
@@ -73,11 +74,11 @@ class LowRank(Callback):
         """Install the conversion in ``configure_model``."""
         plan = trainer.strategy.plan if isinstance(trainer.strategy, ReplicaStrategy) else ()
         if isinstance(self.method, lowrank.ReLoRA) and any(sync.what.slot != "gradients" for sync in plan):
-            raise ValueError(
+            raise RefusalError(
                 "LowRank(method=ReLoRA(...)): needs a plan that sends only gradients, such as compressed_ddp()"
             )
         if isinstance(self.method, lowrank.ReLoRA) and isinstance(trainer.strategy, WholeModel):
-            raise ValueError(
+            raise RefusalError(
                 f"LowRank(method=ReLoRA(...)): restarts need whole matrices, which no rank of a {type(trainer.strategy).__name__} "
                 "has; take method='lora'"
             )
@@ -98,14 +99,14 @@ class LowRank(Callback):
             lowrank.convert(module, self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
             setattr(module, _MARK, self._options())
         elif before != self._options():
-            raise ValueError(f"LowRank: the module was already converted, with {before}")
+            raise RefusalError(f"LowRank: the module was already converted, with {before}")
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse optimizers with parameters that the conversion replaced."""
         here = {id(p) for p in pl_module.parameters()}
         for optimizer in trainer.optimizers:
             if any(id(p) not in here for group in optimizer.param_groups for p in group["params"]):
-                raise ValueError(
+                raise RefusalError(
                     f"LowRank: {type(optimizer).__name__} holds parameters that were replaced; create it in configure_optimizers"
                 )
 
@@ -168,7 +169,7 @@ class LowRank(Callback):
         states = checkpoint.get("callbacks", {})
         found = [state for key, state in states.items() if key.startswith("LowRank")]
         if not found:
-            raise ValueError(
+            raise RefusalError(
                 f"LowRank.load(path={str(path)!r}): was saved without this callback; its callbacks are {list(states)}"
             )
         options: Mapping[str, Any] = found[0]["options"]
@@ -190,7 +191,7 @@ def _check_grass(trainer: Trainer) -> None:
     plan = strategy.plan
     means = all(sync.what.slot == "gradients" and sync.topology.is_mean(trainer.world_size) for sync in plan)
     if not (plan.syncs and means) or plan.corrections or strategy.leave_out:
-        raise ValueError(
+        raise RefusalError(
             "LowRank(method=Grass(...)): needs a plan that only averages the gradients of all ranks, such as compressed_ddp(); "
             "with other plans use optim.Grass"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.base.measured import measured
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -28,14 +29,14 @@ class Mergeability(Callback):
 
     def __init__(self, metric: str = "val_loss", batches: int = 0) -> None:
         if not isinstance(metric, str) or not metric:
-            raise ValueError(f"Mergeability(metric={metric!r}): must be a name that validation_step logs")
+            raise RefusalError(f"Mergeability(metric={metric!r}): must be a name that validation_step logs")
         self.metric = metric
         self.batches = check_int("Mergeability", "batches", batches, 0)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse other strategies before training starts."""
         if stage == "fit" and not isinstance(trainer.strategy, ReplicaStrategy):
-            raise ValueError(
+            raise RefusalError(
                 f"Mergeability: needs a strategy with replicas, such as ReplicaStrategy, got {type(trainer.strategy).__name__}"
             )
 

@@ -18,6 +18,7 @@ from lightning_dopt.checkpoints.rank_files import mark_unfinished
 from lightning_dopt.checkpoints.rank_store import stamped
 from lightning_dopt.checkpoints.sharing import first_ranks
 from lightning_dopt.comm.contributors import default_store
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import VERSION, LightningModule, ModelCheckpoint, Trainer
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
@@ -46,7 +47,7 @@ class RestartPoints(ModelCheckpoint):
 
     def __init__(self, dirpath: str, every_n_rounds: int = 1) -> None:
         if not dirpath:
-            raise ValueError(f"RestartPoints(dirpath={dirpath!r}): must be a folder, one for each run")
+            raise RefusalError(f"RestartPoints(dirpath={dirpath!r}): must be a folder, one for each run")
         super().__init__(dirpath=dirpath, filename="last", enable_version_counter=False)
         self.every_n_rounds = check_int("RestartPoints", "every_n_rounds", every_n_rounds, 1)
         self.waited_s = 0.0
@@ -76,11 +77,11 @@ class RestartPoints(ModelCheckpoint):
         if stage != "fit":
             return
         if not isinstance(trainer.strategy, ReplicaStrategy):
-            raise ValueError(
+            raise RefusalError(
                 f"RestartPoints: needs a strategy with replicas, such as ReplicaStrategy, got {type(trainer.strategy).__name__}"
             )
         if all(sync.when.at_end for sync in trainer.strategy.plan):
-            raise ValueError(
+            raise RefusalError(
                 f"RestartPoints: {trainer.strategy.plan!r} has no rounds before its end; use "
                 'ModelCheckpoint(filename="last", every_n_train_steps=...)'
             )

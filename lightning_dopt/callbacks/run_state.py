@@ -9,6 +9,7 @@ from lightning_dopt._utils.units import BYTES, fitting
 from lightning_dopt.callbacks import _private
 from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy, Timer
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -25,7 +26,7 @@ def engine_of(trainer: Any, owner: str = "This callback") -> Engine:
     """
     strategy = trainer.strategy
     if not isinstance(strategy, ReplicaStrategy) or strategy.engine is None:
-        raise ValueError(f"{owner}: needs a ReplicaStrategy, not {type(strategy).__name__}")
+        raise RefusalError(f"{owner}: needs a ReplicaStrategy, not {type(strategy).__name__}")
     return strategy.engine
 
 

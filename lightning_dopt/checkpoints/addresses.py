@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from fsspec.core import url_to_fs
+from lightning_dopt.errors import as_refusal
 
 _WINDOW, _WINDOWS = 2**20, 16
 """A larger file than this many windows is compared in as many, evenly spaced. The last has the checksums that torch writes."""
@@ -51,7 +52,7 @@ def copy(source: str, address: str) -> None:
     """
     expected, (fs, inner) = _signature(source), uncached(address)
     if expected is None:
-        raise OSError(f"{source} was written without an error, but is not there")
+        raise as_refusal(OSError(f"{source} was written without an error, but is not there"))
     try:
         fs.cp_file(url_to_fs(source)[1], inner)
     except NotImplementedError:
@@ -84,7 +85,7 @@ def surviving(address: str) -> str:
 
 def _verify(address: str, expected: tuple[int, bytes] | None) -> None:
     if _signature(address) != expected:
-        raise OSError(f"{address} was written without an error, but does not read back as it was written")
+        raise as_refusal(OSError(f"{address} was written without an error, but does not read back as it was written"))
 
 
 def _signature(path: str) -> tuple[int, bytes] | None:

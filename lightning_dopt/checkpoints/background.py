@@ -10,6 +10,7 @@ from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO
 from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.errors import as_refusal
 
 _TIMEOUT = 1800.0
 """Seconds that the main file waits for the files of other ranks."""
@@ -73,12 +74,12 @@ class Background:
                     if self._interrupted():
                         deadline = min(deadline, time.monotonic() + _GRACE)
                     if time.monotonic() > deadline:
-                        raise TimeoutError(
+                        raise as_refusal(TimeoutError(
                             f"rank {rank} has not written its file of {tag}; the checkpoint before stays"
-                        )
+                        ))
                     time.sleep(0.02)
                 if (outcome := self._store.get(_key(tag, rank)).decode()) != _WRITTEN:
-                    raise OSError(outcome)
+                    raise as_refusal(OSError(outcome))
             write()
 
         self.run(last)

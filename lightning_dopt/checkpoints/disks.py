@@ -13,6 +13,7 @@ import torch
 
 from lightning_dopt.comm import plain
 from lightning_dopt.files.text import first_line
+from lightning_dopt.errors import RefusalError, as_refusal
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ class Disks:
             line = f"{what} on {self.node}: {first_line(error)}"
             self.gather(line)  # the other ranks wait in the gather below
             if isinstance(error, OSError) and error.errno is not None:
-                raise OSError(error.errno, line) from error
+                raise as_refusal(OSError(error.errno, line)) from error
             raise
         for failure in filter(None, self.gather("").values()):
             raise kind(failure)
@@ -101,7 +102,7 @@ class Disks:
             received = self.agreed(what, lambda: _transfer(routes, rank, have, folder))
             for other, theirs in self.gather((node, received)).values():
                 paths |= {name: theirs[name] for name in lacking if other == node and name in theirs}
-            return self.agreed(what, lambda: use(paths), ValueError)  # also keeps the folder until all have read
+            return self.agreed(what, lambda: use(paths), RefusalError)  # also keeps the folder until all have read
 
 
 def _routes(ranks: Mapping[int, tuple[int, list[str], list[str]]]) -> list[tuple[str, int, int]]:

@@ -15,6 +15,7 @@ from lightning_dopt.checkpoints import replica_files
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.shard_folders import META
+from lightning_dopt.errors import as_refusal
 
 
 def last_at_address(trainer: Any) -> str | None:
@@ -99,10 +100,10 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
         for main, part in theirs.items():
             # A kill during the first save leaves the folder on the first node.
             if part and main not in first_parts:
-                raise FileNotFoundError(
+                raise as_refusal(FileNotFoundError(
                     f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
                     f"{part} away there to start from the beginning"
-                )
+                ))
     if not wants_last or trainer.state.fn != TrainerFn.FITTING:
         return None
     first = disks.ranks.global_rank == min(reports)

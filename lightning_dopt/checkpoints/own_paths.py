@@ -13,6 +13,7 @@ from typing import Any
 
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.disks import Disks
+from lightning_dopt.errors import as_refusal
 
 
 def bases() -> list[str]:
@@ -97,7 +98,7 @@ def try_write(folder: str) -> None:
             file.write(b"\0")
     except OSError as error:
         advice = "give that machine a folder that it can write; a relative path is relative on each machine"
-        raise OSError(error.errno, f"{error.strerror}; {advice}") from error
+        raise as_refusal(OSError(error.errno, f"{error.strerror}; {advice}")) from error
 
 
 def _moved(path: str, source: str, target: str) -> str | None:

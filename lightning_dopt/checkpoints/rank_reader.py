@@ -15,6 +15,7 @@ from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
 from lightning_dopt.checkpoints.own_paths import OwnPaths
+from lightning_dopt.errors import RefusalError, as_refusal
 
 T = TypeVar("T")
 State = dict[str, Any]
@@ -100,10 +101,10 @@ class RankReader:
         first = min((rank for rank, report in reports.items() if report[0] or report[1]), default=None)
         if first is None:
             nodes = ", ".join(dict.fromkeys(report[3] for report in reports.values()))
-            raise FileNotFoundError(f"the checkpoint {path} does not exist on {nodes}")
+            raise as_refusal(FileNotFoundError(f"the checkpoint {path} does not exist on {nodes}"))
         meant, damage, there, _ = reports[first]
         if damage:
-            raise ValueError(damage)
+            raise RefusalError(damage)
         everywhere = all(report[0] == meant for report in reports.values())
         if not everywhere:
             entry = disks.gather(entry if self.ranks.global_rank == first else None)[first]
@@ -154,15 +155,15 @@ class RankReader:
             absent = [other for other in lacking if all(str(other) not in names for names, _ in views)]
             for other in absent:
                 if reports[other][2]:
-                    raise ValueError(reports[other][2])
+                    raise RefusalError(reports[other][2])
             if absent and complete and any(seen != visible for _, seen in views):
                 _, file, _, node = reports[absent[0]]
-                raise FileNotFoundError(
+                raise as_refusal(FileNotFoundError(
                     f"{file} is missing on {node}, and no other node has it: restore it, or move "
                     f"{main.path}.replicas away on all nodes to continue from the main file alone"
-                )
+                ))
             if absent:
-                disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), ValueError)
+                disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
                 return None, absent
             rank_zero_info(
                 f"{main.path}: the files of rank(s) {', '.join(map(str, lacking))} are sent from other nodes"
@@ -224,15 +225,15 @@ class RankReader:
 
         def check() -> None:
             if not completion.complete:
-                raise ValueError(
+                raise RefusalError(
                     f"{main.path} or a file in {main.path}.replicas has changed since it was written, and tensors of rank "
                     f"{self.ranks.global_rank} are missing: restore it, or move that folder away on all nodes to continue "
                     "from the main file alone"
                 )
 
         what, need = f"cannot resume from {main.path}", [name for name in map(str, sources) if name in anywhere]
-        disks.with_files(what, have, need, lambda paths: disks.agreed(what, lambda: fill(paths), ValueError))
-        disks.agreed(what, check, ValueError)
+        disks.with_files(what, have, need, lambda paths: disks.agreed(what, lambda: fill(paths), RefusalError))
+        disks.agreed(what, check, RefusalError)
 
     def read_all(self, main: Main, tag: str, size: int, use: Callable[[Iterator[State]], T]) -> T:
         """Call ``use`` on every rank with the contents of the files of all ``size`` ranks, one after the other. Collective.
@@ -246,7 +247,7 @@ class RankReader:
         for name in names:
             if all(name not in theirs for theirs, _ in views):
                 nodes = ", ".join(dict.fromkeys(node for _, node in views))
-                raise FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}")
+                raise as_refusal(FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}"))
 
         def states(paths: dict[str, str]) -> Iterator[State]:
             def read(rank: int) -> State:
@@ -301,7 +302,7 @@ def _unstamped(state: State, tag: str, file: str) -> State:
     stamp = state.pop(STAMP, None) or state.get(replica_files.KEY, {})
     with replica_files.same_format(file, stamp):
         if stamp.get("save", tag) != tag:
-            raise ValueError(
+            raise RefusalError(
                 f"{file} belongs to another save, {stamp['save']}: copy checkpoints with their whole folders"
             )
     return state
@@ -329,4 +330,4 @@ def _readable(path: Any, read: Read, disks: Disks) -> State:
     except FileNotFoundError:
         raise
     except Exception as error:
-        raise ValueError(f"cannot read the checkpoint {path}: {first_line(error)}; on {disks.node}") from error
+        raise RefusalError(f"cannot read the checkpoint {path}: {first_line(error)}; on {disks.node}") from error

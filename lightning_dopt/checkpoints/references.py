@@ -19,6 +19,7 @@ from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.checkpoints import tensors
 from lightning_dopt.checkpoints.resume import SECRET
 from lightning_dopt.checkpoints.tensors import Path
+from lightning_dopt.errors import RefusalError
 
 State = dict[str, Any]
 Cuts = Mapping[int, Sequence[int]]
@@ -221,7 +222,7 @@ def completed(read: Callable[[int], State], rank: int, file: str) -> State:
     for source in sources_of(state):
         completion.take(read(source))
     if not completion.complete:
-        raise ValueError(f"{file} needs tensors of another file in its folder, which has changed since it was written")
+        raise RefusalError(f"{file} needs tensors of another file in its folder, which has changed since it was written")
     return completion.state()
 
 

@@ -24,6 +24,7 @@ import torch
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.lightning import CheckpointIO
 from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.errors import RefusalError
 
 _SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
 _RUN = 5  # the first digits are equal for all saves of a run
@@ -158,11 +159,11 @@ def same_format(path: Any, entry: dict[str, Any]) -> Iterator[None]:
         ValueError: the format is newer than this version, or an entry is missing.
     """
     if entry.get("format", FORMAT) > FORMAT:
-        raise ValueError(f"{path} was written by a newer lightning_dopt: update this one to resume from it")
+        raise RefusalError(f"{path} was written by a newer lightning_dopt: update this one to resume from it")
     try:
         yield
     except KeyError as error:
-        raise ValueError(
+        raise RefusalError(
             f"{path} has no entry {error}: it was written by another version of lightning_dopt, with which it can be resumed"
         ) from error
 

@@ -20,6 +20,7 @@ from fsspec.core import url_to_fs
 from lightning_dopt.checkpoints import addresses
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.disks import Disks
+from lightning_dopt.errors import RefusalError, as_refusal
 
 State = dict[str, Any]
 
@@ -112,7 +113,7 @@ def _publish(address: str) -> None:
     fs, inner = url_to_fs(address)
     names = whole_files.names(f"{address}.part")
     if META not in names:
-        raise OSError(f"{address}.part was written, but is not listed")
+        raise as_refusal(OSError(f"{address}.part was written, but is not listed"))
     with suppress(OSError):  # copying tells if it is missing
         fs.makedirs(inner, exist_ok=True)
     for name in sorted(names, key=lambda name: name == META):  # META last: it marks the folder as complete
@@ -122,7 +123,7 @@ def _publish(address: str) -> None:
             addresses.remove(f"{address}/{name}")
     addresses.remove(f"{address}.part/{META}")
     if whole_files.exists(f"{address}.part/{META}"):  # loading would take the folder without its shards
-        raise OSError(f"{address}.part/{META} cannot be removed")
+        raise as_refusal(OSError(f"{address}.part/{META} cannot be removed"))
     whole_files.discard(f"{address}.part")
 
 
@@ -215,8 +216,8 @@ def load(
             writer = name.split("_")[2] if name.endswith(".distcp") else "0"
             where = reports.get(int(writer), reports[min(reports)])[1]
             if any(name in names for _, _, names in views):
-                raise ValueError(f"{what}: {name} has changed since it was written, on {where}; use another checkpoint")
-            raise FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it")
+                raise RefusalError(f"{what}: {name} has changed since it was written, on {where}; use another checkpoint")
+            raise as_refusal(FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it"))
     have = {name: file for other, theirs, _ in views if other == node for name, file in theirs.items()}
     return disks.with_files(what, have, need, lambda paths: _read_together(paths, path, read))
 

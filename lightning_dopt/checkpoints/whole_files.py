@@ -18,6 +18,7 @@ import torch
 
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from lightning_dopt.checkpoints import addresses
+from lightning_dopt.errors import RefusalError, as_refusal
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """The names that torch and Lightning give to the files of a checkpoint that is a folder."""
@@ -122,9 +123,9 @@ class Witness:
             has_times = bool(after.keys() - {"name", "size", "type"})
             written = not (has_times and after == before) and (not plain or addresses.is_whole(str(path)))
         if not written and (self._at_paths or plain or is_file):
-            raise OSError(
+            raise as_refusal(OSError(
                 f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
-            )
+            ))
         self._at_paths |= written
         return None
 
@@ -257,10 +258,10 @@ def refuse_changed(path: str | os.PathLike[str]) -> None:
     with open(path, "rb") as file:
         first = file.read(2)
     if not first:
-        raise ValueError("it is empty")
+        raise RefusalError("it is empty")
     if not zipfile.is_zipfile(path):
         if first == b"PK":
-            raise ValueError("its end is missing")
+            raise RefusalError("its end is missing")
         return  # the old format has no checksums
     with zipfile.ZipFile(path) as parts:
         if not any(part.CRC for part in parts.infolist()):
@@ -270,7 +271,7 @@ def refuse_changed(path: str | os.PathLike[str]) -> None:
         except (zipfile.BadZipFile, EOFError) as error:
             changed = str(error)
     if changed is not None:
-        raise ValueError(f"it has changed since it was written (checksum of {changed}); use another checkpoint")
+        raise RefusalError(f"it has changed since it was written (checksum of {changed}); use another checkpoint")
 
 
 def _write(checkpoint: dict[str, Any], path: str) -> None:
@@ -283,7 +284,7 @@ def _write(checkpoint: dict[str, Any], path: str) -> None:
             reason = reason.__context__
         if reason is None:
             raise
-        raise OSError(reason.errno, f"{os.strerror(reason.errno or 0)}: {path} is not written") from error
+        raise as_refusal(OSError(reason.errno, f"{os.strerror(reason.errno or 0)}: {path} is not written")) from error
 
 
 def is_local(path: str | os.PathLike[str]) -> bool:

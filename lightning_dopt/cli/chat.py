@@ -17,6 +17,7 @@ from jsonargparse.typing import NonNegativeFloat, PositiveInt
 
 from lightning_dopt.cli import responders
 from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, causal_lm, export_checkpoint
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+(?<!\.ckpt)")
@@ -26,7 +27,7 @@ def chat(words: Sequence[str]) -> str:
     """Run ``dopt chat``. Answers are printed while they are generated, so nothing is left to return."""
     given = _parser().parse_args(list(words))
     if given.prompt is not None and not given.prompt.strip():
-        raise ValueError("--prompt is empty: give a text, or leave the option out for a conversation")
+        raise RefusalError("--prompt is empty: give a text, or leave the option out for a conversation")
     try:
         with causal_lm.bars_on_terminals_only(), _exported(given.model, given.trust) as name:
             respond = _load(name, given)
@@ -60,11 +61,11 @@ def _exported(source: str, trust: bool) -> Iterator[str]:
         f"{source}: is no model of transformers, peft or timm; load the state dict of `dopt export` into its module"
     )
     if Path(source, "model.safetensors").exists():
-        raise ValueError(unknown)
+        raise RefusalError(unknown)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         export_checkpoint(source, folder, trust=trust)
         if not _has_model(folder):
-            raise ValueError(unknown)
+            raise RefusalError(unknown)
         yield folder
 
 

@@ -9,6 +9,7 @@ from jsonargparse import get_loader
 from torch import nn
 
 from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import yaml_text
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
@@ -41,7 +42,7 @@ def _module(config: str) -> nn.Module:
     parser.add_subclass_arguments(LightningModule, "model", required=True)
     settings = get_loader("yaml")(yaml_text(config))
     if not isinstance(settings, dict) or "model" not in settings:
-        raise ValueError(f"--config={config}: has no entry 'model'; take the config.yaml next to the run's logs")
+        raise RefusalError(f"--config={config}: has no entry 'model'; take the config.yaml next to the run's logs")
     if type(seed := settings.get("seed_everything")) is int:
         pytorch.seed_everything(seed, verbose=False)
     return parser.make(parser.parse_object({"model": settings["model"]})).model

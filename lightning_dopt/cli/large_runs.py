@@ -15,6 +15,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import limits
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.transport import sums
@@ -66,7 +67,7 @@ def formula_instead(
     plan, n, steps, shapes = asked.plan, asked.given.n, asked.given.steps, asked.model.shapes
     for sync in plan:
         if n > limits.GRAPH_RANKS and not _by_formula(sync.topology):
-            raise ValueError(f"-n={n}: at most {limits.GRAPH_RANKS:,} ranks with {sync.topology!r}")
+            raise RefusalError(f"-n={n}: at most {limits.GRAPH_RANKS:,} ranks with {sync.topology!r}")
     plan.check(n)
     parameters = {name: torch.empty(tuple(shape), device="meta") for name, shape in shapes.items()}
     for sync in plan:
@@ -84,7 +85,7 @@ def formula_instead(
     if count > limits.FORECAST_EVENTS:
         most = int(steps * limits.FORECAST_EVENTS / count)
         fewer = f"at most about {most:,} --steps" if most > 10 else "fewer ranks"
-        raise ValueError(
+        raise RefusalError(
             f"-n={n} --steps={steps}: this run has no closed form, and {count:,} events to follow, more than "
             f"{limits.FORECAST_EVENTS:,}; give {fewer}"
         )

@@ -10,6 +10,7 @@ from pathlib import Path
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.report_page import Options, machines, page, runs
 from lightning_dopt.comm import Link
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.places import without_invitation
 from lightning_dopt_command import overview
 
@@ -24,7 +25,7 @@ def report(arguments: Sequence[str]) -> str:
     try:
         glances = [asyncio.run(_read(overview.sources.Stored(address))) for address in stored]
     except ValueError as error:
-        raise ValueError(without_invitation(str(error))) from None
+        raise RefusalError(without_invitation(str(error))) from None
     found = [machines.as_run(glance) for glance in glances]
     if folders:
         found += runs([Path(folder) for folder in folders], options)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, causal_lm
 from lightning_dopt.files import first_line
 from lightning_dopt.files.terminal import printable
@@ -40,7 +41,7 @@ def load(name: str, options: Any) -> Callable[[str], None]:
         tokenizer = causal_lm.load_tokenizer(adapters.tokenizer_source(folder, options.base))
         return Conversation(model.to(device), tokenizer, options)
     if options.base is not None:
-        raise ValueError(f"--base: is for adapters, and {options.model} is a whole model")
+        raise RefusalError(f"--base: is for adapters, and {options.model} is a whole model")
     if folder.is_dir() and "pretrained_cfg" in json.loads((folder / "config.json").read_bytes()):
         return _image_classifier(name, device)
     config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
@@ -48,7 +49,7 @@ def load(name: str, options: Any) -> Callable[[str], None]:
         return _text_classifier(name, device)
     is_masked = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
     if is_masked or config.is_encoder_decoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-        raise ValueError(f"{options.model}: is neither a causal language model nor a classifier")
+        raise RefusalError(f"{options.model}: is neither a causal language model nor a classifier")
     return Conversation(causal_lm.load(name, dtype="auto").to(device), causal_lm.load_tokenizer(name), options)
 
 
@@ -58,7 +59,7 @@ def _device(given: str | None) -> torch.device:
     try:
         return torch.empty(0, device=given).device
     except (RuntimeError, AssertionError) as error:
-        raise ValueError(f"--device={given}: {first_line(error)}") from error
+        raise RefusalError(f"--device={given}: {first_line(error)}") from error
 
 
 class Conversation:
@@ -72,7 +73,7 @@ class Conversation:
         self._is_chat = bool(tokenizer.chat_template) and not options.raw
         self._context = getattr(model.config.get_text_config(), "max_position_embeddings", None) or sys.maxsize
         if options.system is not None and not self._is_chat:
-            raise ValueError("--system: needs a chat template; without one, put the text into the prompt")
+            raise RefusalError("--system: needs a chat template; without one, put the text into the prompt")
 
     def __call__(self, line: str) -> None:
         """Print the answer to a message.
@@ -90,7 +91,7 @@ class Conversation:
             del self.turns[:2]
             ids = self._encode(line)
         if len(ids) >= self._context:
-            raise ValueError(f"the prompt has {len(ids):,} tokens, and the model takes {self._context:,}: shorten it")
+            raise RefusalError(f"the prompt has {len(ids):,} tokens, and the model takes {self._context:,}: shorten it")
         answer = self._generate(ids)
         if self._is_chat:
             self.turns += [{"role": "user", "content": line}, {"role": "assistant", "content": answer.strip()}]
@@ -109,7 +110,7 @@ class Conversation:
         try:
             text = self.tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
         except TemplateError as error:
-            raise ValueError(f"the model's chat template refuses the messages: {first_line(error)}") from error
+            raise RefusalError(f"the model's chat template refuses the messages: {first_line(error)}") from error
         return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
     def _generate(self, ids: list[int]) -> str:

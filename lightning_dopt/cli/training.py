@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import traceback
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,7 +23,7 @@ from lightning_dopt.cli.opening import Opening
 from lightning_dopt.cli.outcome import Outcome
 from lightning_dopt.cli.parsers import OneLine, one_line
 from lightning_dopt.cli.run_log import RunLog
-from lightning_dopt.files import FileError
+from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import (
     PACKAGE,
     Callback,
@@ -39,14 +38,12 @@ from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.sites import hosted
-from lightning_dopt_command import BadInputError, recipe_imports, recipes
+from lightning_dopt_command import BadInputError, recipes
 
 if TYPE_CHECKING or PACKAGE == "lightning":
     from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 else:
     from pytorch_lightning.cli import LightningArgumentParser, LightningCLI
-
-_STRATEGIES = Path(__file__).parent.parent / "strategies"
 
 
 class LightningParser(OneLine, LightningArgumentParser):
@@ -226,22 +223,5 @@ def train(arguments: Sequence[str] | None) -> None:
     except (BadInputError, ImportError) as error:
         recipes.refuse_missing_extra(error)
         raise
-    except (ValueError, OSError) as error:
-        if not _is_refusal(error):
-            raise
+    except Refusal as error:
         raise BadInputError(one_line(str(error))) from error
-
-
-def _is_refusal(error: Exception) -> bool:
-    """Check for an error that was raised on purpose: a file, the module, the Trainer or a checkpoint is refused."""
-    if isinstance(error, FileError):
-        return True
-    where = traceback.extract_tb(error.__traceback__)[-1]
-    if where.name == "validate_settings":  # Lightning's check of devices and nodes against the launcher's
-        return True
-    folders = Path(where.filename).parents
-    if _STRATEGIES.parent / "privacy" in folders and (where.line or "").startswith("raise "):
-        return True
-    always = (_STRATEGIES / "resume", _STRATEGIES / "sites")
-    ours = _STRATEGIES.parent in folders or recipe_imports.FOLDER in folders
-    return any(folder in folders for folder in always) or (ours and (where.line or "").startswith("raise ValueError"))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.cli.report_page import Run, machines, page, runs
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites import places
 from lightning_dopt.sites.credentials import OPTIONS_HELP, parse_options
 from lightning_dopt_command import BadInputError, overview, sites
@@ -137,7 +138,7 @@ def watch(arguments: Sequence[str]) -> str:
 
 def _listen(port: int | None) -> socket.socket:
     if port is not None and not 0 <= port < 2**16:
-        raise ValueError(f"--port={port}: must be between 0 and 65535")
+        raise RefusalError(f"--port={port}: must be between 0 and 65535")
     try:
         return socket.create_server(("127.0.0.1", PORT if port is None else port))
     except OSError as error:

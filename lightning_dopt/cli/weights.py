@@ -6,6 +6,7 @@ import math
 import os
 import re
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import FileError, Grid, read_grid
 from lightning_dopt.topology import Topology
 
@@ -27,13 +28,13 @@ def weights(graph: Topology, n: int, given: str) -> list[float]:
     try:
         numbers = _in_grid(read_grid(file, decimal="."), n) if os.path.exists(file) else _listed(given)
     except FileError as error:
-        raise ValueError(str(error).removeprefix(file).lstrip(",: ")) from error
+        raise RefusalError(str(error).removeprefix(file).lstrip(",: ")) from error
     if len(numbers) != n:
-        raise ValueError(f"has {len(numbers)} numbers for {n} ranks; set one for every rank")
+        raise RefusalError(f"has {len(numbers)} numbers for {n} ranks; set one for every rank")
     if not all(0 < number < math.inf for number in numbers):
-        raise ValueError("all numbers must be positive and finite")
+        raise RefusalError("all numbers must be positive and finite")
     if abs(math.fsum(numbers) - 1) > 1e-6 and not all(number.is_integer() for number in numbers):
-        raise ValueError(f"sum to {math.fsum(numbers):g}; fractions must sum to 1, only integers (counts) need not")
+        raise RefusalError(f"sum to {math.fsum(numbers):g}; fractions must sum to 1, only integers (counts) need not")
     return numbers
 
 
@@ -41,7 +42,7 @@ def _listed(text: str) -> list[float]:
     try:
         return [float(word) for word in text.strip("[]").replace(",", " ").split()]
     except ValueError:
-        raise ValueError(f"must be {FORMS}; this is neither a list of numbers nor a file") from None
+        raise RefusalError(f"must be {FORMS}; this is neither a list of numbers nor a file") from None
 
 
 def _in_grid(grid: Grid, n: int) -> list[float]:
@@ -58,7 +59,7 @@ def _in_grid(grid: Grid, n: int) -> list[float]:
     numbered = sorted(ranks) in (list(range(n)), list(range(1, n + 1))) and all(len(row) == 2 for row in rows)
     grouped = [text for text in texts if _GROUPED.fullmatch(text)]
     if numbered and len(grouped) == n and len(grid.header) != 2:
-        raise ValueError(f"{grouped[0]} may be one number, or a rank and its weight; write a header, or no commas")
+        raise RefusalError(f"{grouped[0]} may be one number, or a rank and its weight; write a header, or no commas")
     if numbered:
         return [weight for _, weight in sorted(rows)]
     if len(texts) == n and len(grid.header) < 2 and any(len(row) > 1 for row in rows):
@@ -67,11 +68,11 @@ def _in_grid(grid: Grid, n: int) -> list[float]:
         if all(re.fullmatch(r"0,\d+", text) for text in texts):
             return [float(text.replace(",", ".")) for text in texts]
     if grouped and len(rows) != n:
-        raise ValueError(
+        raise RefusalError(
             f"has {len(rows)} lines for {n} ranks, if {grouped[0]} is one number; else put spaces after commas"
         )
     if len(rows) == n and any(len(row) > 1 for row in rows):
-        raise ValueError(f"has several numbers in each of {n} rows; keep one column, or the ranks and one more")
+        raise RefusalError(f"has several numbers in each of {n} rows; keep one column, or the ranks and one more")
     _check_names(grid, n)
     return [number for row in rows for number in row]
 
@@ -82,11 +83,11 @@ def _check_points(grid: Grid, n: int) -> None:
     pointed = [cell for cell in cells if "." in cell]
     grouped = all(re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", cell) for cell in pointed)
     if 0 < len(pointed) < n and grouped and all(number < 1000 for row in grid.rows for number in row):
-        raise ValueError(f"the point in {pointed[0]} may be decimal, or group digits; write counts without it")
+        raise RefusalError(f"the point in {pointed[0]} may be decimal, or group digits; write counts without it")
 
 
 def _check_names(grid: Grid, n: int) -> None:
     """Refuse ``berlin 1,200``, which has been read like ``site 1,200``, unless the names are numbered."""
     ends = [found[1] for text in grid.texts if (found := re.fullmatch(r"[^,;\t]* (\d+),\d+", text))]
     if grid.names and ends and len(grid.header) != 2 and [int(end) - int(ends[0]) for end in ends] != list(range(n)):
-        raise ValueError("commas may follow names, or stand within numbers; put a tab or a semicolon after each name")
+        raise RefusalError("commas may follow names, or stand within numbers; put a tab or a semicolon after each name")

@@ -13,6 +13,7 @@ from lightning_dopt._utils.part import Part
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import Outer
 from lightning_dopt.sync.apply import Apply
 from lightning_dopt.sync.schedules import When
@@ -141,11 +142,11 @@ def check_plain(rule: Combine, sync: SyncLike) -> None:
             ``"atc"``.
     """
     if not isinstance(sync.codec, Identity):
-        raise ValueError(f"Sync(codec={sync.codec!r}, combine={rule!r}): needs exact messages, use Identity()")
+        raise RefusalError(f"Sync(codec={sync.codec!r}, combine={rule!r}): needs exact messages, use Identity()")
     if sync.what.slot != "parameters" or sync.signal != "value" or sync.outer is not None:
-        raise ValueError(f"Sync(combine={rule!r}): needs parameters with signal='value' and no outer")
+        raise RefusalError(f"Sync(combine={rule!r}): needs parameters with signal='value' and no outer")
     if sync.apply.delay or sync.apply.order != "atc":
-        raise ValueError(f"Sync(apply={sync.apply!r}, combine={rule!r}): use apply=Blocking(order='atc')")
+        raise RefusalError(f"Sync(apply={sync.apply!r}, combine={rule!r}): use apply=Blocking(order='atc')")
 
 
 def number(value: float, like: Tensor) -> Tensor:

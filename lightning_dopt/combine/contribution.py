@@ -14,6 +14,7 @@ from lightning_dopt.combine.base import Combine, Decode, SyncLike, Wire
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress._wire import DEVICE_TILE, TILE
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.topology.base import Topology
 
@@ -60,19 +61,19 @@ class Contribution(Combine):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if not isinstance(sync.codec, Identity) or sync.signal != "delta":
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(signal={sync.signal!r}, codec={sync.codec!r}, combine={self!r}): compares exact changes, use signal='delta' "
                 "and Identity()"
             )
         if self.errors != "none" and sync.apply != Blocking():
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(apply={sync.apply!r}, combine={self!r}): errors need results that are applied at once, use Blocking()"
             )
 
     def check_size(self, sync: SyncLike, n: int) -> None:
         """See :meth:`Combine.check_size`."""
         if not sync.topology.is_mean(n):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine={self!r}): every rank needs the messages of all others, use Complete()"
             )
 
@@ -142,7 +143,7 @@ class Contribution(Combine):
         if not int(state["rounds"]):
             return torch.ones(1, dtype=torch.float64)
         if not bool(state["error"].isfinite()):
-            raise ValueError(
+            raise RefusalError(
                 f"{self!r}: the error without this rank was not measured since the last round (found {float(state['error'])}); "
                 "add callbacks.ClientErrors to the Trainer"
             )

@@ -7,6 +7,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.combine.base import SyncLike, WeightedSum, Wire
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.errors import RefusalError
 
 
 class Damped(WeightedSum):
@@ -38,7 +39,7 @@ class Damped(WeightedSum):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if sync.signal != "value":
-            raise ValueError(f"Sync(signal={sync.signal!r}, combine={self!r}): mixes values, use signal='value'")
+            raise RefusalError(f"Sync(signal={sync.signal!r}, combine={self!r}): mixes values, use signal='value'")
 
     def vectors(self, degree: int) -> int:
         """The value before mixing."""

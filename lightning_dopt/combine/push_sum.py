@@ -7,6 +7,7 @@ from torch import Tensor
 
 from lightning_dopt.combine.base import SyncLike, WeightedSum, Wire, check_plain, number
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 
@@ -39,7 +40,7 @@ class PushSum(WeightedSum):
     def check_size(self, sync: SyncLike, n: int) -> None:
         """See :meth:`Combine.check_size`."""
         if not sync.topology.column_stochastic(n):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine=PushSum()): columns of the matrix must sum to one with {n} ranks; "
                 "use weights by the sender, such as Directed(links, weights='push')"
             )

@@ -8,6 +8,7 @@ from torch import Tensor
 from lightning_dopt.combine.base import SyncLike, WeightedSum, Wire, check_plain, number
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress._wire import tiles
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 
@@ -41,7 +42,7 @@ class RelaySum(WeightedSum):
         """See :meth:`Combine.check_size`."""
         links = sum(len(sync.topology.neighbors(n, i)) for i in range(n)) if sync.topology.period(n) == 1 else -1
         if links != 2 * (n - 1) or sync.topology.directed:
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine=RelaySum()): with {n} ranks this is not a tree; use Tree() or Chain()"
             )
 

@@ -11,6 +11,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.combine.base import SyncLike, WeightedSum, Wire
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Identity
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.spectrum import consensus_rate
 
@@ -27,7 +28,7 @@ class _RepeatedExchanges(WeightedSum):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if sync.signal != "value":
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(signal={sync.signal!r}, combine={self!r}): repeated exchanges mix values, use signal='value'"
             )
 
@@ -66,7 +67,7 @@ class _Accelerated(_RepeatedExchanges):
         """See :meth:`Combine.check`."""
         super().check(sync)
         if not isinstance(sync.codec, Identity):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(codec={sync.codec!r}, combine={self!r}): acceleration needs exact messages, use Identity()"
             )
 
@@ -97,12 +98,12 @@ class Chebyshev(_Accelerated):
         if sync.topology.is_mean(n):
             return
         if sync.topology.period(n) != 1 or not sync.topology.reversible(n):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine={self!r}): needs one fixed undirected graph; use Ring() or another "
                 "static one, or combine=Repeated(...)"
             )
         if _rate(sync.topology, n) >= 1 - 1e-12:
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine={self!r}): repeated averaging does not converge with {n} ranks "
                 "(an eigenvalue is -1); use Lazy(...)"
             )
@@ -151,14 +152,14 @@ class MomentumGossip(_Accelerated):
         if sync.topology.is_mean(n):
             return
         if not sync.topology.symmetric(n):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine={self!r}): needs symmetric weights, use Ring() or similar"
             )
         period = sync.topology.period(n)
         if self.chi is None and (
             period is None or any(consensus_rate(sync.topology.matrix(n, t)) >= 1 - 1e-12 for t in range(period))
         ):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(topology={sync.topology!r}, combine=MomentumGossip(chi=None)): no round by itself connects all {n} ranks, "
                 "or rounds never repeat; give the condition number chi of the skeleton, or use combine=Repeated(...)"
             )

@@ -7,6 +7,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.combine.base import SyncLike, WeightedSum, Wire
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.errors import RefusalError
 
 
 class Rescaled(WeightedSum):
@@ -32,7 +33,7 @@ class Rescaled(WeightedSum):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if sync.signal != "delta":
-            raise ValueError(f"Sync(signal={sync.signal!r}, combine={self!r}): rescales changes, use signal='delta'")
+            raise RefusalError(f"Sync(signal={sync.signal!r}, combine={self!r}): rescales changes, use signal='delta'")
 
     def communicate(self, wire: Wire, value: Tensor, state: dict[str, Tensor]) -> Comm[Tensor]:
         """See :meth:`Combine.communicate`."""

@@ -12,6 +12,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.combine.base import Combine, Decode, SyncLike
 from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.errors import RefusalError
 
 
 class Robust(Combine):
@@ -30,7 +31,7 @@ class Robust(Combine):
         if getattr(sync.codec, "needs_sum", False):
             compressor, memory = as_compressor(sync.codec)
             other = "Identity()" if memory is not None and memory.codes_values else f"ErrorFeedback({compressor!r})"
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(codec={sync.codec!r}, combine={self!r}): this memory needs a weighted sum; use codec={other}"
             )
 

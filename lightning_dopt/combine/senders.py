@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.combine.base import Combine, Decode, SyncLike
+from lightning_dopt.errors import RefusalError
 
 
 class MeanOfSenders(Combine):
@@ -27,7 +28,7 @@ class MeanOfSenders(Combine):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if sync.codec.needs_sum or sync.codec.codes_values:
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(codec={sync.codec!r}, combine={self!r}): this memory needs a weighted sum, use ErrorFeedback"
             )
 

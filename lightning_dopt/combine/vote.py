@@ -10,6 +10,7 @@ from torch.nn.functional import hardshrink
 
 from lightning_dopt.combine.base import Combine, Decode, SyncLike
 from lightning_dopt.compress import TernGrad
+from lightning_dopt.errors import RefusalError
 
 
 class MajorityVote(Combine):
@@ -31,9 +32,9 @@ class MajorityVote(Combine):
     def check(self, sync: SyncLike) -> None:
         """See :meth:`Combine.check`."""
         if getattr(sync.codec, "needs_sum", False):
-            raise ValueError(f"Sync(codec={sync.codec!r}, combine={self!r}): this memory needs a weighted sum")
+            raise RefusalError(f"Sync(codec={sync.codec!r}, combine={self!r}): this memory needs a weighted sum")
         if sync.what.slot != "gradients":
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(what={sync.what!r}, combine={self!r}): the result has signs only, use what='gradients'"
             )
 

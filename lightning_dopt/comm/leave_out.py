@@ -9,6 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.comm.links import OnLostPeer
+from lightning_dopt.errors import RefusalError
 
 PART = 2**16
 """Size in bytes from which a tensor is summed by several ranks."""
@@ -119,13 +120,13 @@ def make_leave_out(
     if patience is not None:
         check_float(owner, "patience", patience, 0.0)
     if on_lost_peer != "end":
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(leave_out={ranks}, on_lost_peer={on_lost_peer!r}): rounds need all ranks alive, use 'end'"
         )
     if size == 1:
         return None
     if 2 * ranks >= size:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(leave_out={ranks}): must be less than half of the {size} ranks; use 0 to wait for all"
         )
     return LeaveOut(ranks, patience)

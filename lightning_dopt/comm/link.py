@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 
 
 class Link(Part):
@@ -61,7 +62,9 @@ def one_per_rank(owner: str, link: Link | Sequence[Link] | None, n: int) -> list
         return None if link is None else [link] * n
     links = list(link)
     if len(links) != n or not all(isinstance(each, Link) for each in links):
-        raise ValueError(f"{owner}(link=<list of {len(links)}>): must be one Link(...), or a list of {n}, one per rank")
+        raise RefusalError(
+            f"{owner}(link=<list of {len(links)}>): must be one Link(...), or a list of {n}, one per rank"
+        )
     return links
 
 

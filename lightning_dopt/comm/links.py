@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Literal, cast
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt.errors import RefusalError
 
 OnLostPeer = Literal["end", "continue"]
 REST = 8
@@ -137,7 +138,7 @@ def check_links(owner: str, on_lost_peer: str, patience: float | None, rest: int
         check_float(owner, "patience", patience, 0.0, open_low=True)
     check_int(owner, "rest", rest, 1)
     if patience is None and rest != REST:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(rest={rest!r}): has an effect only with patience=..., the seconds to wait for a neighbor"
         )
 

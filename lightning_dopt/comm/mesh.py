@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from lightning_dopt.comm.groups import new_group
+from lightning_dopt.errors import RefusalError
 
 
 class Mesh:
@@ -29,7 +30,7 @@ class Mesh:
 
     def __init__(self, timeout: timedelta, **sizes: int) -> None:
         if math.prod(sizes.values()) != dist.get_world_size():
-            raise ValueError(f"Mesh({sizes}): the product must be the number of ranks, {dist.get_world_size()}")
+            raise RefusalError(f"Mesh({sizes}): the product must be the number of ranks, {dist.get_world_size()}")
         self.timeout, self.sizes = timeout, sizes
         self._rank = dist.get_rank()
         self._groups: dict[tuple[str, str | None, str], dist.ProcessGroup] = {}

@@ -26,6 +26,7 @@ from lightning_dopt.comm.rank_zero import RankZeroCollective
 from lightning_dopt.comm.threads import batch_threads
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.comm.world import Pending, SyncError
+from lightning_dopt.errors import RefusalError
 
 # torch 2.14 renamed this function.
 _all_gather: Callable[..., Any] = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -106,7 +107,7 @@ class ProcessGroupWorld(PointToPoint):
         # With leave_out, patience is the time of a round and pauses no link.
         links = make_links(rank, size, on_lost_peer, None if leave_out else patience, rest, name)
         if (links is not None or timing is not None) and used != "gloo":
-            raise ValueError(
+            raise RefusalError(
                 f"ProcessGroupWorld(backend={used!r}): on_lost_peer='continue', patience and leave_out need backend 'gloo'"
             )
         super().__init__(rank, size, clock, links)
@@ -141,7 +142,7 @@ class ProcessGroupWorld(PointToPoint):
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> ProcessGroupWorld:
         if self.size != dist.get_world_size() or self.links is not None:
-            raise ValueError(
+            raise RefusalError(
                 "ProcessGroupWorld: sites need all processes and on_lost_peer='end' without patience; use topology=Complete()"
             )
         backend: str = dist.get_backend(self.group)

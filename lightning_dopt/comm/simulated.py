@@ -14,6 +14,7 @@ from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes, flag_
 from lightning_dopt.comm.link import Link, LinkClock, one_per_rank, slowest
 from lightning_dopt.comm.links import REST, Links, OnLostPeer, check_links, make_links
 from lightning_dopt.comm.world import Comm, Pending, SyncError, World
+from lightning_dopt.errors import RefusalError
 
 T = TypeVar("T")
 
@@ -111,7 +112,7 @@ class SimulatedWorld(World):
         check_links(cls.__name__, on_lost_peer, patience, rest)
         if link is None and (patience is not None or leave_out):
             option = f"leave_out={leave_out!r}" if leave_out else f"patience={patience!r}"
-            raise ValueError(f"{cls.__name__}({option}): needs virtual time; set link=Link(...)")
+            raise RefusalError(f"{cls.__name__}({option}): needs virtual time; set link=Link(...)")
         links = one_per_rank(cls.__name__, link, size)
         network = _Network(
             common=slowest(links) if links is not None else None,

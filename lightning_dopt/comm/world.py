@@ -14,6 +14,7 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, LinkClock
 from lightning_dopt.comm.links import Links
 from lightning_dopt.comm.travel import Travel
+from lightning_dopt.errors import RefusalError
 
 T = TypeVar("T")
 
@@ -122,7 +123,7 @@ class World(ABC):
         return made
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> World:
-        raise ValueError(f"{type(self).__name__}: sites need a fixed number of ranks; use topology=Complete()")
+        raise RefusalError(f"{type(self).__name__}: sites need a fixed number of ranks; use topology=Complete()")
 
     @property
     def link(self) -> Link | None:
@@ -159,7 +160,7 @@ class World(ABC):
         Raises:
             ValueError: rounds of this world wait for all ranks.
         """
-        raise ValueError(f"{type(self).__name__}: rounds wait for all ranks; create it with leave_out=1")
+        raise RefusalError(f"{type(self).__name__}: rounds wait for all ranks; create it with leave_out=1")
 
     def end_round(self) -> None:
         """Let all ranks contribute again."""

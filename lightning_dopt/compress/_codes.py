@@ -10,6 +10,7 @@ from torch import Tensor
 from lightning_dopt._utils import later as _later
 from lightning_dopt.compress._wire import TILE, pack_nibbles, span, unpack_nibbles
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 
 _POWERS_OF_THREE = (1, 3, 9, 27, 81)
 
@@ -101,7 +102,9 @@ def unpack_trits(compressor: Compressor, packed: Tensor, count: int) -> Tensor:
 
     def look(largest: list[float]) -> None:
         if largest[0] > 242:
-            raise ValueError(f"{compressor!r}: damaged message: a byte is {largest[0]:g}, the largest valid one is 242")
+            raise RefusalError(
+                f"{compressor!r}: damaged message: a byte is {largest[0]:g}, the largest valid one is 242"
+            )
 
     _later.check(packed.max(), look)
     size = packed.numel()
@@ -163,7 +166,7 @@ def check_below(compressor: Compressor, index: Tensor, below: int) -> None:
 
     def look(largest: list[float]) -> None:
         if largest[0] >= below:
-            raise ValueError(f"{compressor!r}: damaged message: position {largest[0]:.0f} in {below} elements")
+            raise RefusalError(f"{compressor!r}: damaged message: position {largest[0]:.0f} in {below} elements")
 
     if index.numel():
         _later.check(index.max(), look)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.compress import _native as native
+from lightning_dopt.errors import RefusalError
 
 EXPONENT = 0x7F800000
 """Bits of the exponent in a float32."""
@@ -32,7 +33,7 @@ def enabled() -> bool:
     """
     asked = os.environ.get("DOPT_COMPILE", "0")
     if asked not in ("", "0", "1"):
-        raise ValueError(f"DOPT_COMPILE={asked}: must be 0 or 1")
+        raise RefusalError(f"DOPT_COMPILE={asked}: must be 0 or 1")
     return asked == "1" and not _state["broken"]
 
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from lightning_dopt.compress import _fused as fused
 from lightning_dopt.compress import _native as native
 from lightning_dopt.compress.base import Compressor, Shape, numel
+from lightning_dopt.errors import RefusalError
 
 TILE = 1 << 18
 """Elements processed at a time on a CPU: scratch of this size stays in cache; temporaries of whole tensors cause page faults."""
@@ -75,7 +76,7 @@ def check_length(compressor: Compressor, payload: Tensor, shape: Shape) -> None:
     """Raise ``ValueError`` if the length of the message does not fit the shape."""
     expected = compressor.payload_bytes(shape)
     if payload.numel() != expected:
-        raise ValueError(
+        raise RefusalError(
             f"{compressor!r}: a message of {payload.numel()} bytes, but shape {tuple(shape)} needs {expected}"
         )
 

@@ -13,6 +13,7 @@ from lightning_dopt.compress.alternatives import alternatives
 from lightning_dopt.compress.base import Compressor, Rounds, Shape, Share
 from lightning_dopt.compress.dense import Identity
 from lightning_dopt.compress.knapsack import allocate
+from lightning_dopt.errors import RefusalError
 
 
 class Budget(Compressor):
@@ -46,16 +47,16 @@ class Budget(Compressor):
         for option, values in (("codec", [codec]), ("choices", choices or [])):
             for value in values:
                 if not isinstance(value, Compressor) or value.adaptive:
-                    raise ValueError(
+                    raise RefusalError(
                         f"{name}({option}={value!r}): must be a compressor without a budget; a memory goes around the budget"
                     )
         self.codec = codec
         self.choices = None if choices is None else list(choices)
         self.every = check_int(name, "every", every, 1)
         if choices is not None and not choices:
-            raise ValueError(f"{name}(choices={choices!r}): must name at least one compressor")
+            raise RefusalError(f"{name}(choices={choices!r}): must name at least one compressor")
         if choices is None and len(self.options) == 1:
-            raise ValueError(f"{name}(codec={codec!r}): has no ratio, rank or levels to vary; set choices=[...]")
+            raise RefusalError(f"{name}(codec={codec!r}): has no ratio, rank or levels to vary; set choices=[...]")
 
     @property
     def options(self) -> list[Compressor]:
@@ -261,7 +262,7 @@ class ByteBudget(Budget):
             return [max(fitting, key=lambda c: float(totals[c]))] * len(sizes)
         least = float(sizes.amin(1).sum())
         if least > limit:
-            raise ValueError(
+            raise RefusalError(
                 f"ByteBudget(nbytes={self.nbytes}): the smallest message takes {least:.0f} bytes, but its share is {limit}; "
                 "increase nbytes or add coarser choices"
             )

@@ -8,6 +8,7 @@ from torch import Tensor
 from lightning_dopt._utils.random import key
 from lightning_dopt.compress._wire import as_bytes, check_length, section
 from lightning_dopt.compress.base import Compressor, Shape
+from lightning_dopt.errors import RefusalError
 
 
 class Compose(Compressor):
@@ -31,11 +32,11 @@ class Compose(Compressor):
 
     def __init__(self, first: Compressor, second: Compressor) -> None:
         if not isinstance(first, Compressor) or first.values_at((1,)) is None:
-            raise ValueError(
+            raise RefusalError(
                 f"Compose(first={first!r}): must be a compressor that selects elements: TopK, BlockTopK, Threshold or DCTTopK"
             )
         if not isinstance(second, Compressor) or second.adaptive:
-            raise ValueError(
+            raise RefusalError(
                 f"Compose(second={second!r}): must be a compressor; memories, phases and budgets go around Compose"
             )
         self.first = first

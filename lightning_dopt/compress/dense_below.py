@@ -10,6 +10,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt.compress.base import Compressor, Rounds, Shape, Share, numel
 from lightning_dopt.compress.dense import Identity
+from lightning_dopt.errors import RefusalError
 
 
 class DenseBelow(Compressor):
@@ -31,7 +32,7 @@ class DenseBelow(Compressor):
 
     def __init__(self, codec: Compressor, size: int = 10_000, vectors: bool = True) -> None:
         if not isinstance(codec, Compressor) or codec.adaptive:
-            raise ValueError(
+            raise RefusalError(
                 f"DenseBelow(codec={codec!r}): must be a compressor without a budget; memories and budgets go around DenseBelow"
             )
         self.codec = codec

@@ -21,6 +21,7 @@ from lightning_dopt.compress._wire import (
     tiles,
 )
 from lightning_dopt.compress.base import Shape, numel
+from lightning_dopt.errors import RefusalError
 
 _FLOAT = torch.finfo(torch.float32)
 
@@ -55,7 +56,7 @@ class DRIVE(FlatCompressor):
     def __init__(self, block: int = 1024) -> None:
         self.block = check_int("DRIVE", "block", block, 8)
         if block > 65536 or block.bit_count() != 1:
-            raise ValueError(f"DRIVE(block={block!r}): must be a power of two from 8 to 65536")
+            raise RefusalError(f"DRIVE(block={block!r}): must be a power of two from 8 to 65536")
 
     def _blocks(self, shape: Shape) -> tuple[int, int]:
         """Number and width of the blocks; a short vector has a narrower one."""

@@ -11,6 +11,7 @@ from lightning_dopt.compress._thin import add_products, times, transposed_times
 from lightning_dopt.compress._wire import as_bytes, check_length, section
 from lightning_dopt.compress.base import Compressor, Shape, numel
 from lightning_dopt.compress.lowrank import LowRank, orthonormal
+from lightning_dopt.errors import RefusalError
 
 _SCALE = 4  # bytes of the float32 number before the factors
 
@@ -43,9 +44,9 @@ class Factors(Compressor):
 
     def __init__(self, lowrank: LowRank, codec: Compressor, iterations: int = 2) -> None:
         if not isinstance(lowrank, LowRank):
-            raise ValueError(f"Factors(lowrank={lowrank!r}): must be a LowRank(...)")
+            raise RefusalError(f"Factors(lowrank={lowrank!r}): must be a LowRank(...)")
         if not isinstance(codec, Compressor) or codec.adaptive or codec.layerwise:
-            raise ValueError(f"Factors(codec={codec!r}): must be a compressor of vectors, such as Int4()")
+            raise RefusalError(f"Factors(codec={codec!r}): must be a compressor of vectors, such as Int4()")
         self.lowrank = lowrank
         self.codec = codec
         self.iterations = check_int("Factors", "iterations", iterations, 0)

@@ -14,6 +14,7 @@ from lightning_dopt.compress._codes import check_below, code_bytes, pack_codes, 
 from lightning_dopt.compress._wire import FlatCompressor, as_bytes, pack_bits, section, unpack_signs
 from lightning_dopt.compress.base import Compressor, Shape, numel
 from lightning_dopt.compress.sparse import largest
+from lightning_dopt.errors import RefusalError
 
 _ITERATIONS = 10
 
@@ -54,7 +55,7 @@ class FedZip(FlatCompressor):
         self.ratio = check_float("FedZip", "ratio", ratio, 0.0, 1.0, open_low=True)
         self.clusters = check_int("FedZip", "clusters", clusters, 2)
         if clusters > 256:
-            raise ValueError(f"FedZip(clusters={clusters!r}): must be at most 256")
+            raise RefusalError(f"FedZip(clusters={clusters!r}): must be at most 256")
 
     def kept(self, shape: Shape) -> int:
         """``k``: number of elements sent for a tensor of this shape."""
@@ -133,7 +134,7 @@ def unpack_ascending(compressor: Compressor, packed: Tensor, k: int, d: int) -> 
 
     def look(found: list[float]) -> None:
         if found[0] != k:
-            raise ValueError(f"{compressor!r}: damaged message: {found[0]:g} positions instead of {k}")
+            raise RefusalError(f"{compressor!r}: damaged message: {found[0]:g} positions instead of {k}")
 
     low, high = _split(k, d)
     start = code_bytes(k, low)

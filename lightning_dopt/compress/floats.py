@@ -24,6 +24,7 @@ from lightning_dopt.compress._wire import (
 )
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.quantize import SMALLEST_STEP, Dither
+from lightning_dopt.errors import RefusalError
 
 
 class FP8(FlatCompressor):
@@ -205,7 +206,7 @@ class Natural(FlatCompressor):
         """
         head = int(payload[0])
         if head > 128 and head != 255:
-            raise ValueError(f"{self!r}: damaged message: the first byte is {head}, the largest valid one is 128")
+            raise RefusalError(f"{self!r}: damaged message: the first byte is {head}, the largest valid one is 128")
         codes, power = payload[1:].view(torch.int8), math.nan if head == 255 else 2.0 ** min(head, 127)
         # Products with powers of two are exact in any order, as long as none overflows.
         count = fused.rows_of(flat, TILE) if head != 128 and abs(weight) <= 1.0 else 0

@@ -12,6 +12,7 @@ from lightning_dopt.compress._codes import code_bytes, pack_codes, pack_trits, u
 from lightning_dopt.compress._wire import add_scaled, block_count, pack_nibbles, peaks, section, unpack_nibbles
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.quantize import SMALLEST_STEP, Blockwise
+from lightning_dopt.errors import RefusalError
 
 _LARGEST_NORM = 3.4e38
 """Upper limit of norms, just inside float32; no element of the block exceeds it by more than 0.1 %."""
@@ -46,7 +47,7 @@ class QSGD(Blockwise):
     def __init__(self, levels: int = 7, block: int = 256) -> None:
         self.levels = check_int("QSGD", "levels", levels, 1)
         if levels > 127:
-            raise ValueError(f"QSGD(levels={levels!r}): must be at most 127; beyond that use FP16() or BF16()")
+            raise RefusalError(f"QSGD(levels={levels!r}): must be at most 127; beyond that use FP16() or BF16()")
         self.block = check_int("QSGD", "block", block, 1)
 
     @property

@@ -12,6 +12,7 @@ from lightning_dopt.compress.base import Compressor, Shape
 from lightning_dopt.compress.budget import Budget
 from lightning_dopt.compress.factors import Factors
 from lightning_dopt.compress.lowrank import LowRank
+from lightning_dopt.errors import RefusalError
 
 
 class MeanRank(Budget):
@@ -36,7 +37,7 @@ class MeanRank(Budget):
 
     def __init__(self, codec: Factors, share: float = 0.9, window: int = 5) -> None:
         if not isinstance(codec, Factors) or codec.lowrank.rank == 1:
-            raise ValueError(f"MeanRank(codec={codec!r}): must be Factors(LowRank(rank), ...) with a rank above 1")
+            raise RefusalError(f"MeanRank(codec={codec!r}): must be Factors(LowRank(rank), ...) with a rank above 1")
         self.factors = codec
         super().__init__(codec, None, 1)
         self.share = check_float("MeanRank", "share", share, 0.0, 1.0, open_low=True, open_high=True)

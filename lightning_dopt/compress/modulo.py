@@ -8,6 +8,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.compress._wire import TILE, FlatCompressor, as_bytes, pack_bits, section, unpack_signs
 from lightning_dopt.compress.base import Shape, numel
+from lightning_dopt.errors import RefusalError
 
 
 class Modulo(FlatCompressor):
@@ -80,5 +81,5 @@ def check_bits(owner: str, bits: int) -> int:
     """
     check_int(owner, "bits", bits, 1)
     if bits > 16:
-        raise ValueError(f"{owner}(bits={bits!r}): must be at most 16; beyond that use BF16() or Identity()")
+        raise RefusalError(f"{owner}(bits={bits!r}): must be at most 16; beyond that use BF16() or Identity()")
     return bits

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.compress.base import Compressor, Rounds, Shape, Share
+from lightning_dopt.errors import RefusalError
 
 
 class Phases(Compressor):
@@ -32,10 +33,10 @@ class Phases(Compressor):
     def __init__(self, codecs: Sequence[Compressor], lengths: Sequence[int]) -> None:
         self.codecs = list(codecs)
         if not self.codecs or not all(isinstance(c, Compressor) and not c.adaptive for c in self.codecs):
-            raise ValueError(f"Phases(codecs={self.codecs!r}): must be compressors without phases or budgets")
+            raise RefusalError(f"Phases(codecs={self.codecs!r}): must be compressors without phases or budgets")
         self.lengths = [check_int("Phases", "lengths", length, 1) for length in lengths]
         if len(self.lengths) != len(self.codecs) - 1:
-            raise ValueError(
+            raise RefusalError(
                 f"Phases(lengths={self.lengths!r}): must have {len(self.codecs) - 1} numbers, one less than codecs"
             )
 

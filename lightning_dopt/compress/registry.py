@@ -29,6 +29,7 @@ from lightning_dopt.compress.sketch import CountSketch, RandomProjection
 from lightning_dopt.compress.sparse import RandK, TopK
 from lightning_dopt.compress.sparse_blocks import BlockTopK, Threshold
 from lightning_dopt.compress.transform import DCTTopK
+from lightning_dopt.errors import RefusalError
 
 _CLASSES: dict[str, type[Codec]] = {
     "identity": Identity,
@@ -103,5 +104,5 @@ def by_name(name: str, **arguments: Compressor | float | bool) -> Codec:
     known = _names.known(Codec)
     make: Callable[..., Codec] | None = find(name, known)
     if make is None:
-        raise ValueError(f"by_name(name={name!r}): {did_you_mean(name, known)}")
+        raise RefusalError(f"by_name(name={name!r}): {did_you_mean(name, known)}")
     return make(**arguments)

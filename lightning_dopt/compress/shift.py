@@ -9,6 +9,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt.compress._wire import FlatCompressor, block_count, pack_nibbles, section, tiles, unpack_nibbles
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.quantize import SMALLEST_STEP
+from lightning_dopt.errors import RefusalError
 
 
 class RandomShift(FlatCompressor):
@@ -33,7 +34,7 @@ class RandomShift(FlatCompressor):
 
     def __init__(self, bits: int = 8, block: int = 1024) -> None:
         if bits not in (4, 8) or isinstance(bits, bool):
-            raise ValueError(f"RandomShift(bits={bits!r}): must be 4 or 8")
+            raise RefusalError(f"RandomShift(bits={bits!r}): must be 4 or 8")
         self.bits = bits
         self.block = check_int("RandomShift", "block", block, 1)
 

@@ -20,6 +20,7 @@ from lightning_dopt.compress._wire import (
     unpack_signs,
 )
 from lightning_dopt.compress.base import Shape, numel
+from lightning_dopt.errors import RefusalError
 
 
 class Sign(FlatCompressor):
@@ -54,7 +55,7 @@ class Sign(FlatCompressor):
         self.block = check_int("Sign", "block", block, 1)
         self.bits = check_int("Sign", "bits", bits, 1)
         if bits > 8:
-            raise ValueError(f"Sign(bits={bits!r}): must be at most 8")
+            raise RefusalError(f"Sign(bits={bits!r}): must be at most 8")
 
     def payload_bytes(self, shape: Shape) -> int:
         """``4 ceil(d / block) + ceil(d / 8)`` for each bit."""

@@ -13,6 +13,7 @@ from lightning_dopt.compress._codes import check_below, pack_positions, position
 from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section, tiles
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.sparse import at_least, index_bytes, largest
+from lightning_dopt.errors import RefusalError
 
 _LARGE = 1 << 15
 """Fewest elements for which two short selections save more than their calls cost."""
@@ -42,7 +43,7 @@ class BlockTopK(FlatCompressor):
         self.ratio = check_float("BlockTopK", "ratio", ratio, 0.0, 1.0, open_low=True)
         self.block = check_int("BlockTopK", "block", block, 1)
         if block > 65536:
-            raise ValueError(f"BlockTopK(block={block!r}): must be at most 65536, so that positions take 16 bits")
+            raise RefusalError(f"BlockTopK(block={block!r}): must be at most 65536, so that positions take 16 bits")
         self.least = check_int("BlockTopK", "least", least, 1)
 
     def kept_of(self, width: int) -> int:
@@ -175,7 +176,7 @@ class Threshold(FlatCompressor):
         """Add the values at their positions."""
         room, count = self.room(flat.shape), int(section(payload, 0, 1, torch.int32))
         if not 0 <= count <= room:
-            raise ValueError(f"{self!r}: damaged message: {count} elements, at most {room} are possible")
+            raise RefusalError(f"{self!r}: damaged message: {count} elements, at most {room} are possible")
         values = section(payload, 4, room, torch.float32)[:count].to(flat.dtype)
         index = unpack_positions(payload[4 + 4 * room :], room, 8 * index_bytes(flat.numel()))[:count]
         check_below(self, index, flat.numel())

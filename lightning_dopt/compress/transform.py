@@ -14,6 +14,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress._wire import DEVICE_TILE, TILE, check_length
 from lightning_dopt.compress.base import Compressor, Rule, Shape, combined, numel
 from lightning_dopt.compress.sparse_blocks import BlockTopK
+from lightning_dopt.errors import RefusalError
 
 _LARGE = 1 << 15
 """Fewest elements for which the inverse transform of single coefficients saves more than its calls cost."""
@@ -50,7 +51,7 @@ class DCTTopK(Compressor):
         self.ratio = check_float("DCTTopK", "ratio", ratio, 0.0, 1.0, open_low=True)
         self.chunk = check_int("DCTTopK", "chunk", chunk, 1)
         if chunk > 256:
-            raise ValueError(f"DCTTopK(chunk={chunk!r}): must be at most 256, so that positions take 16 bits")
+            raise RefusalError(f"DCTTopK(chunk={chunk!r}): must be at most 256, so that positions take 16 bits")
         self.least = check_int("DCTTopK", "least", least, 1)
 
     def stacked(self) -> Compressor:

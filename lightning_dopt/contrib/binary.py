@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt.errors import RefusalError
 
 __all__ = ["ReSTE", "anneal", "binarize", "reste"]
 
@@ -83,10 +84,10 @@ def binarize(model: nn.Module, layers: str | Sequence[str] | None = None, power:
     if layers is None:
         chosen = list(known)[1:-1]
     if not chosen or not all(any(fnmatchcase(name, pattern) for name in known) for pattern in patterns):
-        raise ValueError(f"binarize(layers={layers!r}): must select among the linear layers {list(known)[:8]}")
+        raise RefusalError(f"binarize(layers={layers!r}): must select among the linear layers {list(known)[:8]}")
     for name in chosen:
         if any(isinstance(part, ReSTE) for part in known[name].modules()):
-            raise ValueError(f"binarize(layers={layers!r}): {name!r} is binary already")
+            raise RefusalError(f"binarize(layers={layers!r}): {name!r} is binary already")
     for name in chosen:
         parametrize.register_parametrization(known[name], "weight", ReSTE(power, scaled=True))
     return chosen

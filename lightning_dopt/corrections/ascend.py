@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
+from lightning_dopt.errors import RefusalError
 
 
 class Ascend(Correction):
@@ -26,14 +27,16 @@ class Ascend(Correction):
 
     def __init__(self, match: str) -> None:
         if not isinstance(match, str) or not match:
-            raise ValueError(f"Ascend(match={match!r}): must be a pattern such as 'critic.*'")
+            raise RefusalError(f"Ascend(match={match!r}): must be a pattern such as 'critic.*'")
         self.match = match
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
         chosen = {name: p for name, p in context.parameters.items() if fnmatchcase(name, self.match)}
         if not chosen:
-            raise ValueError(f"Ascend(match={self.match!r}): matches none of the {len(context.parameters)} parameters")
+            raise RefusalError(
+                f"Ascend(match={self.match!r}): matches none of the {len(context.parameters)} parameters"
+            )
         return _BoundAscend(chosen)
 
 

@@ -12,6 +12,7 @@ from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.rounds import RoundCorrection, single_delta_sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 Option = Literal["I", "II", "mean"]
@@ -53,7 +54,7 @@ class ControlVariate(Correction):
         trackers = [s for s in plan if s.what.slot == "tracker"]
         same = len(trackers) == 1 and (trackers[0].when, trackers[0].topology) == (mixing.when, mixing.topology)
         if not same or plan.syncs.index(trackers[0]) < plan.syncs.index(mixing):
-            raise ValueError(
+            raise RefusalError(
                 "ControlVariate: needs one sync of what='tracker' with the same when and topology, after that of the parameters"
             )
 

@@ -10,6 +10,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -34,7 +35,9 @@ class Download(Correction):
 
     def __init__(self, codec: Compressor) -> None:
         if not isinstance(codec, Compressor) or codec.layerwise or codec.adaptive:
-            raise ValueError(f"Download(codec={codec!r}): must be a compressor of one flat vector, such as TopK(0.25)")
+            raise RefusalError(
+                f"Download(codec={codec!r}): must be a compressor of one flat vector, such as TopK(0.25)"
+            )
         self.codec = codec
 
     def check(self, plan: PlanLike) -> None:

@@ -11,6 +11,7 @@ from lightning_dopt._earlier.options import of_exact
 from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundDisplacement
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.spectrum import lambda_min
@@ -49,7 +50,7 @@ class ExactDiffusion(Correction):
         """See :meth:`Correction.check`."""
         sync = single_value_sync("ExactDiffusion", plan)
         if sync.apply.delay or sync.apply.order != "atc":
-            raise ValueError(f"ExactDiffusion: needs apply=Blocking(order='atc'), got {sync.apply!r}")
+            raise RefusalError(f"ExactDiffusion: needs apply=Blocking(order='atc'), got {sync.apply!r}")
 
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""
@@ -58,12 +59,12 @@ class ExactDiffusion(Correction):
         check_reversible("ExactDiffusion", topology, n)
         period = topology.period(n)
         if period == 1 and lambda_min(topology.matrix(n)) <= -1 / 3 + 1e-9:
-            raise ValueError(
+            raise RefusalError(
                 f"ExactDiffusion: the mixing matrix of {topology!r} with {n} ranks has the eigenvalue "
                 f"{lambda_min(topology.matrix(n)):.3g}, must be above -1/3; use topology=Lazy(...)"
             )
         if period != 1 and not isinstance(topology, Lazy):
-            raise ValueError(
+            raise RefusalError(
                 f"ExactDiffusion: diverges over a changing graph that is not lazy, such as {topology!r} with {n} ranks; use "
                 "topology=Lazy(...)"
             )
@@ -90,7 +91,7 @@ def single_value_sync(owner: str, plan: PlanLike) -> SyncLike:
     """
     syncs = [s for s in plan if s.what.slot == "parameters" and not s.when.at_end]
     if len(syncs) != 1 or syncs[0].signal != "value" or syncs[0].outer is not None:
-        raise ValueError(f"{owner}: needs a plan with exactly one sync of the parameters, by value, without outer")
+        raise RefusalError(f"{owner}: needs a plan with exactly one sync of the parameters, by value, without outer")
     return syncs[0]
 
 
@@ -101,7 +102,7 @@ def check_reversible(owner: str, topology: Topology, n: int) -> None:
         ValueError: it is not.
     """
     if not topology.reversible(n):
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: needs symmetric mixing weights, {topology!r} with {n} ranks has none; use an undirected "
             "topology such as Ring() or OnePeerHypercube(), or GradientTracking"
         )

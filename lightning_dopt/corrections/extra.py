@@ -10,6 +10,7 @@ from lightning_dopt._earlier.options import of_exact
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundDisplacement
 from lightning_dopt.corrections.exact_diffusion import check_reversible, single_value_sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology.spectrum import lambda_min
@@ -39,9 +40,9 @@ class Extra(Correction):
         """See :meth:`Correction.check`."""
         sync = single_value_sync("Extra", plan)
         if sync.apply.order != "awc":
-            raise ValueError(f"Extra: needs apply=Blocking(order='awc'), got {sync.apply!r}")
+            raise RefusalError(f"Extra: needs apply=Blocking(order='awc'), got {sync.apply!r}")
         if sync.when != Every(1):
-            raise ValueError(
+            raise RefusalError(
                 f"Extra: needs an exchange in every step, when=Every(1), got {sync.when!r}; or ExactDiffusion"
             )
 
@@ -51,11 +52,11 @@ class Extra(Correction):
         topology.check(n)
         check_reversible("Extra", topology, n)
         if topology.period(n) != 1:
-            raise ValueError(
+            raise RefusalError(
                 f"Extra: needs one fixed graph, {topology!r} changes; use Ring() or similar, or GradientTracking"
             )
         if lambda_min(topology.matrix(n)) <= -1 + 1e-9:
-            raise ValueError(
+            raise RefusalError(
                 f"Extra: the mixing matrix of {topology!r} with {n} ranks has the eigenvalue -1, so (I + W) / 2 is not "
                 "positive definite; use topology=Lazy(...)"
             )

@@ -11,6 +11,7 @@ from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -62,27 +63,27 @@ class Extragradient(Correction):
         for slot in ("reference", "gradients"):
             syncs = [s for s in plan if s.what.slot == slot]
             if len(syncs) != 1 or getattr(syncs[0].what, "match", "*") != "*":
-                raise ValueError(
+                raise RefusalError(
                     f"Extragradient: needs one sync of what={slot!r}, of all parameters; use plans.masha()"
                 )
             if slot == "reference" and (syncs[0].when.in_rounds or not syncs[0].when.due(1)):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(what='reference', when={syncs[0].when!r}): must be due at step 1, use "
                     f"Either(Until(1, Every(1)), {syncs[0].when!r})"
                 )
             if syncs[0].codec.codes_values:
-                raise ValueError(
+                raise RefusalError(
                     f"Extragradient: sends differences, codec={syncs[0].codec!r} is for values; use ErrorFeedback"
                 )
         others = [c for c in plan.corrections if not isinstance(c, (Ascend, LossWeights)) and c is not self]
         if others:
-            raise ValueError(f"Extragradient: works with Ascend and LossWeights, not with {others[0]!r}")
+            raise RefusalError(f"Extragradient: works with Ascend and LossWeights, not with {others[0]!r}")
 
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""
         for sync in plan:
             if sync.what.slot in ("reference", "gradients") and not sync.topology.is_mean(n):
-                raise ValueError(
+                raise RefusalError(
                     f"Extragradient: all ranks need F(w), got {sync.topology!r} for {sync.label}; use topology=Complete()"
                 )
 
@@ -121,7 +122,7 @@ class _BoundExtragradient(BoundCorrection):
 
     def perturb(self, names: Collection[str]) -> None:
         if len(names) != len(self.own_of):
-            raise ValueError("Extragradient: one optimizer must step all parameters")
+            raise RefusalError("Extragradient: one optimizer must step all parameters")
         self._extrapolate()
 
     def _extrapolate(self) -> None:

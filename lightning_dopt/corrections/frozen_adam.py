@@ -18,6 +18,7 @@ from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.compress._wire import TILE
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane, real
 
 _LONG_AGO = 2.0**24
@@ -74,7 +75,7 @@ class FrozenAdam(Correction):
                 and self.after
                 and not (dense and codec.phase(self.after - 1) < codec.phase(self.after))
             ):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(codec={sync.codec!r}): FrozenAdam needs exact gradients for {self.after} steps, use "
                     f"ErrorFeedback(Phases([Identity(), ...], [{self.after}]))"
                 )
@@ -83,7 +84,7 @@ class FrozenAdam(Correction):
         """See :meth:`Correction.bind`."""
         found = {id(optimizer): optimizer for optimizer, _ in map(context.inner, context.parameters)}
         if len(found) > 1:
-            raise ValueError("FrozenAdam: one optimizer must step all parameters")
+            raise RefusalError("FrozenAdam: one optimizer must step all parameters")
         for name in context.parameters:
             _check_optimizer(*context.inner(name))
         return _BoundFrozenAdam(self, context)
@@ -93,12 +94,12 @@ def _check_optimizer(optimizer: Optimizer, group: Mapping[str, Any]) -> None:
     """Refuse optimizers with other moments than those of Adam."""
     name = type(optimizer).__name__
     if not isinstance(optimizer, (Adam, AdamW)):
-        raise ValueError(f"FrozenAdam: continues the moments of Adam; use torch.optim.AdamW, not {name}")
+        raise RefusalError(f"FrozenAdam: continues the moments of Adam; use torch.optim.AdamW, not {name}")
     for option in ("amsgrad", "maximize"):
         if group[option]:
-            raise ValueError(f"{name}({option}=True): FrozenAdam continues Adam without this option")
+            raise RefusalError(f"{name}({option}=True): FrozenAdam continues Adam without this option")
     if group["weight_decay"] and not isinstance(optimizer, AdamW) and not group.get("decoupled_weight_decay"):
-        raise ValueError(f"{name}(weight_decay={group['weight_decay']}): changes the moments; use torch.optim.AdamW")
+        raise RefusalError(f"{name}(weight_decay={group['weight_decay']}): changes the moments; use torch.optim.AdamW")
 
 
 class _BoundFrozenAdam(BoundCorrection):
@@ -177,7 +178,7 @@ class _BoundFrozenAdam(BoundCorrection):
         for place in lane.fields:
             optimizer, group = self.context.inner(place.name)
             if not optimizer.state:
-                raise ValueError(
+                raise RefusalError(
                     f"FrozenAdam(after={self.options.after}): {type(optimizer).__name__} has no variance yet"
                 )
             state = optimizer.state[self.context.parameters[place.name]]

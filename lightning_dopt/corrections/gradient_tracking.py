@@ -9,6 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.topology.base import Topology
 
@@ -54,9 +55,11 @@ class GradientTracking(Correction):
             slot: [s for s in plan if s.what.slot == slot and not s.when.at_end] for slot in ("gradients", "parameters")
         }
         if any(len(syncs) != 1 for syncs in by_slot.values()):
-            raise ValueError("GradientTracking: needs a plan with one sync of the gradients and one of the parameters")
+            raise RefusalError(
+                "GradientTracking: needs a plan with one sync of the gradients and one of the parameters"
+            )
         if by_slot["gradients"][0].topology != by_slot["parameters"][0].topology:
-            raise ValueError("GradientTracking: gradients and parameters need the same topology")
+            raise RefusalError("GradientTracking: gradients and parameters need the same topology")
 
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""
@@ -78,7 +81,7 @@ def check_sums(owner: str, topology: Topology, n: int) -> None:
     topology.check(n)
     fixed = topology.period(n) == 1 and topology.row_stochastic(n)
     if not topology.column_stochastic(n) and not fixed:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: {topology!r} with {n} ranks does not preserve the mean (columns of its matrix do not "
             "sum to one); use a doubly stochastic topology"
         )

@@ -12,6 +12,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.random import key
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import index
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -97,11 +98,11 @@ class ConduciveGradient(Correction):
         """See :meth:`Correction.check`."""
         kinds = [type(c) for c in plan.corrections]
         if Langevin not in kinds[: kinds.index(ConduciveGradient)]:
-            raise ValueError("ConduciveGradient: uses the samples of Langevin(), which must come before it")
+            raise RefusalError("ConduciveGradient: uses the samples of Langevin(), which must come before it")
         trackers = [sync for sync in plan if sync.what.slot == "tracker"]
         due = [[step for step in range(1, 2 * self.fit + 1) if sync.when.due(step)] for sync in trackers]
         if due != [[self.fit], [self.fit]]:
-            raise ValueError(
+            raise RefusalError(
                 f"ConduciveGradient(fit={self.fit}): needs two syncs of what='tracker' that are due at step {self.fit} alone"
             )
 
@@ -109,7 +110,7 @@ class ConduciveGradient(Correction):
         """See :meth:`Correction.check_size`."""
         for sync in plan:
             if sync.what.slot == "tracker" and not sync.topology.is_mean(n):
-                raise ValueError(
+                raise RefusalError(
                     f"Sync(what='tracker', topology={sync.topology!r}): all ranks must exchange with all others, use Complete()"
                 )
 

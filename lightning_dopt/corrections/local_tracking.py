@@ -11,6 +11,7 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.gradient_tracking import check_sums
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -35,7 +36,7 @@ class LocalTracking(Correction):
         """See :meth:`Correction.check`."""
         trackers, mixing = [s for s in plan if s.what.slot == "tracker"], single_value_sync("LocalTracking", plan)
         if len(trackers) != 1 or (trackers[0].when, trackers[0].topology) != (mixing.when, mixing.topology):
-            raise ValueError(
+            raise RefusalError(
                 "LocalTracking: needs one sync of what='tracker' with the same when and topology as that of the parameters"
             )
 

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from torch.optim import Optimizer
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.node_weights import check_ranks, checked_shares
 
 SCALE_FREE = frozenset(
@@ -47,9 +48,9 @@ class LossWeights(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         if sum(isinstance(c, LossWeights) for c in plan.corrections) > 1:
-            raise ValueError("LossWeights: given twice, use one")
+            raise RefusalError("LossWeights: given twice, use one")
         if plan.corrections[0] != self:
-            raise ValueError("LossWeights: must be the first correction, so that the others use weighted gradients")
+            raise RefusalError("LossWeights: must be the first correction, so that the others use weighted gradients")
 
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""
@@ -57,7 +58,7 @@ class LossWeights(Correction):
         check_ranks("LossWeights", "shares" if self.shares is not None else "counts", len(given), n)
         for sync in plan:
             if sync.what.slot in ("parameters", "gradients") and not sync.topology.column_stochastic(n):
-                raise ValueError(
+                raise RefusalError(
                     f"LossWeights: {sync.topology!r} already weights ranks unequally, so weights would count twice; use a doubly "
                     "stochastic topology, or no LossWeights"
                 )

@@ -14,6 +14,7 @@ from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, index, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
 
@@ -91,7 +92,7 @@ class FisherMask(Correction):
     def __init__(self, ratio: float = 0.005, always: str | None = None) -> None:
         self.ratio = check_float("FisherMask", "ratio", ratio, 0.0, 1.0, open_low=True)
         if always is not None and not always:
-            raise ValueError("FisherMask(always=''): must be a pattern such as 'classifier.*', or None")
+            raise RefusalError("FisherMask(always=''): must be a pattern such as 'classifier.*', or None")
         self.always = always
 
     def check(self, plan: PlanLike) -> None:
@@ -99,16 +100,16 @@ class FisherMask(Correction):
         check_masked(self, plan)
         trackers = [s for s in plan if s.what.slot == "tracker"]
         if len(trackers) != 1 or trackers[0] is not plan.syncs[-1] or getattr(trackers[0].what, "match", "") != "*":
-            raise ValueError(
+            raise RefusalError(
                 "FisherMask: needs one sync of what='tracker', the last of the plan; use plans.fish_mask()"
             )
         for sync in plan:
             if sync.when.measured or sync.when.in_rounds:
-                raise ValueError(
+                raise RefusalError(
                     f"FisherMask: needs schedules that are known in advance, got {sync.when!r} for {sync.label!r}"
                 )
             if sync.what.slot == "parameters" and any(not sync.when.due(t) for t in self._choices(plan)[1:]):
-                raise ValueError(
+                raise RefusalError(
                     f"FisherMask: selects elements in steps where {sync.label!r} is not due, so replicas would differ; use "
                     "a schedule that is due only when the parameters are"
                 )
@@ -116,12 +117,12 @@ class FisherMask(Correction):
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""
         if not plan.syncs[-1].topology.is_mean(n):
-            raise ValueError(
+            raise RefusalError(
                 "FisherMask: all ranks must select the same elements, use topology=Complete() for the tracker"
             )
         sparse = [s for s in plan if not s.topology.is_mean(n)]
         if sparse and len(self._choices(plan)) > 1:
-            raise ValueError(
+            raise RefusalError(
                 f"FisherMask: over {sparse[0].topology!r} replicas differ when the selection changes; select once, with Until"
             )
 
@@ -138,7 +139,7 @@ class FisherMask(Correction):
         for size, chosen in zip(sizes, always, strict=True):
             needed = sum(f.numel for f in chosen)
             if needed > size:
-                raise ValueError(
+                raise RefusalError(
                     f"FisherMask(always={self.always!r}): has {needed} elements, must have at most the {size} selected"
                 )
         return _BoundFisher(context, sizes, [[(f.offset, f.offset + f.numel) for f in fs] for fs in always])
@@ -230,7 +231,7 @@ def check_masked(mask: Correction, plan: PlanLike) -> None:
         if sync.what.slot not in ("parameters", "gradients"):
             continue
         if getattr(sync.what, "match", "") != "*" or sync.apply != Blocking():
-            raise ValueError(f"{name}: needs syncs of all parameters with apply=Blocking(), got {sync!r}")
+            raise RefusalError(f"{name}: needs syncs of all parameters with apply=Blocking(), got {sync!r}")
     others = [c for c in plan.corrections if not isinstance(c, (Ascend, LossWeights)) and c is not mask]
     if others:
-        raise ValueError(f"{name}: works with Ascend and LossWeights, not with {others[0]!r}")
+        raise RefusalError(f"{name}: works with Ascend and LossWeights, not with {others[0]!r}")

@@ -7,6 +7,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -35,7 +36,7 @@ class MixedMomentum(Correction):
         """See :meth:`Correction.check`."""
         slots = [s.what.slot for s in plan if not s.when.at_end]
         if slots.count("gradients") != 1 or "parameters" not in slots:
-            raise ValueError("MixedMomentum: needs a plan with one sync of the gradients and one of the parameters")
+            raise RefusalError("MixedMomentum: needs a plan with one sync of the gradients and one of the parameters")
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
+from lightning_dopt.errors import RefusalError
 
 
 class Prox(Correction):
@@ -33,14 +34,14 @@ class Prox(Correction):
     def __init__(self, l1: float, match: str = "*") -> None:
         self.l1 = check_float("Prox", "l1", l1, 0.0, open_low=True)
         if not isinstance(match, str) or not match:
-            raise ValueError(f"Prox(match={match!r}): must be a pattern such as '*' or '*.weight'")
+            raise RefusalError(f"Prox(match={match!r}): must be a pattern such as '*' or '*.weight'")
         self.match = match
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
         chosen = {name: p for name, p in context.parameters.items() if fnmatchcase(name, self.match)}
         if not chosen:
-            raise ValueError(f"Prox(match={self.match!r}): matches none of the {len(context.parameters)} parameters")
+            raise RefusalError(f"Prox(match={self.match!r}): matches none of the {len(context.parameters)} parameters")
         return _BoundProx(self.l1, chosen, context)
 
 

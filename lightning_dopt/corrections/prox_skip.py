@@ -9,6 +9,7 @@ from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.compress import Identity
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import BoundControlVariate, index
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.sync.schedules import Bernoulli, Every
@@ -50,12 +51,12 @@ class ProxSkip(Correction):
             and mixing.outer is None
         )
         if mixing is None or not plain or mixing.apply != Blocking():
-            raise ValueError(
+            raise RefusalError(
                 "ProxSkip: needs one sync of the parameters with signal='value', codec=Identity(), no outer and apply=Blocking()"
             )
         coin = 1.0 if mixing.when == Every(1) else getattr(mixing.when, "p", None)
         if not isinstance(mixing.when, (Bernoulli, Every)) or coin != self.p:
-            raise ValueError(
+            raise RefusalError(
                 f"ProxSkip(p={self.p:g}): Sync(when={mixing.when!r}) must have the same probability, use when=Bernoulli({self.p:g})"
             )
 
@@ -63,7 +64,7 @@ class ProxSkip(Correction):
         """See :meth:`Correction.check_size`."""
         mixing = self._sync(plan)
         if mixing is not None and (not mixing.topology.agrees or mixing.topology.partial):
-            raise ValueError(
+            raise RefusalError(
                 f"ProxSkip: Sync(topology={mixing.topology!r}) must give all ranks the mean of all, use Complete()"
             )
 

@@ -12,6 +12,7 @@ from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -35,7 +36,7 @@ class Proximal(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         if not any(s.what.slot == "parameters" for s in plan):
-            raise ValueError("Proximal: needs a sync of the parameters")
+            raise RefusalError("Proximal: needs a sync of the parameters")
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
@@ -161,7 +162,9 @@ class ConsensusADMM(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         if single_delta_sync("ConsensusADMM", plan).topology.partial:
-            raise ValueError("ConsensusADMM: needs the multipliers of all ranks in each round, use topology=Complete()")
+            raise RefusalError(
+                "ConsensusADMM: needs the multipliers of all ranks in each round, use topology=Complete()"
+            )
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""

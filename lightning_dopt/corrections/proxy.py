@@ -10,6 +10,7 @@ from torch import Tensor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.two_gradients import check_first, check_reference, publish_gradients
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -47,7 +48,7 @@ class ProxyGradient(Correction):
         check_first(self, plan)
         syncs = [s for s in plan if s.what.slot == "reference"]
         if len(syncs) != 1 or not syncs[0].when.due(1):
-            raise ValueError(
+            raise RefusalError(
                 "ProxyGradient: needs one sync of what='reference' that is due at step 1; use plans.proxy_prox()"
             )
 
@@ -83,7 +84,7 @@ class _BoundProxyGradient(BoundCorrection):
 
     def perturb(self, names: Collection[str]) -> None:
         if len(names) != len(self.context.parameters):
-            raise ValueError("ProxyGradient: one optimizer must step all parameters")
+            raise RefusalError("ProxyGradient: one optimizer must step all parameters")
         self.first_pass = False
 
     def on_gradient(self, names: Collection[str]) -> None:

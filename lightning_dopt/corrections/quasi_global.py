@@ -13,6 +13,7 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import index, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.rounds import optimizer_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.schedules import Every
 
@@ -48,7 +49,7 @@ class QuasiGlobalMomentum(Correction):
         """See :meth:`Correction.check`."""
         sync = single_value_sync("QuasiGlobalMomentum", plan)
         if sync.when != Every(1) or sync.apply.delay or sync.apply.order != "atc":
-            raise ValueError(
+            raise RefusalError(
                 f"QuasiGlobalMomentum: needs an exchange after every step, when=Every(1) and apply=Blocking(), got {sync.when!r} "
                 f"and {sync.apply!r}"
             )
@@ -87,6 +88,6 @@ class _BoundQuasiGlobal(BoundCorrection):
         ):
             momentum, rate = optimizer_state(self.context, field.name, "momentum_buffer"), self.context.lr(field.name)
             if momentum is None:
-                raise ValueError(f"{_ADVICE}: the optimizer keeps no momentum for {field.name!r}")
+                raise RefusalError(f"{_ADVICE}: the optimizer keeps no momentum for {field.name!r}")
             if rate > 0:  # with a learning rate of zero nothing has changed
                 momentum.copy_(old.mul(self.mu).add_(before - field.of(lane.live), alpha=(1 - self.mu) / rate))

@@ -6,6 +6,7 @@ from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.rounds import MOMENTS, optimizer_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -25,7 +26,7 @@ class Restart(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         if not any(s.what.slot == "parameters" for s in plan):
-            raise ValueError("Restart: needs a sync of the parameters")
+            raise RefusalError("Restart: needs a sync of the parameters")
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""

@@ -14,6 +14,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.rounds import single_delta_sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -51,7 +52,7 @@ class RobustADMM(Correction):
         self.rho = check_float("RobustADMM", "rho", rho, 0.0, open_low=True)
         self.continual = check_flag("RobustADMM", "continual", continual)
         if downlink is not None and (not isinstance(downlink, Compressor) or downlink.layerwise or downlink.adaptive):
-            raise ValueError(
+            raise RefusalError(
                 f"RobustADMM(downlink={downlink!r}): must be a compressor of one flat vector, such as GaussianNoise(0.01)"
             )
         self.downlink = downlink
@@ -60,9 +61,9 @@ class RobustADMM(Correction):
         """See :meth:`Correction.check`."""
         sync = single_delta_sync("RobustADMM", plan)
         if sync.outer is not None or as_compressor(sync.codec)[1] is not None:
-            raise ValueError("RobustADMM: needs a sync without an outer optimizer, and a codec without a memory")
+            raise RefusalError("RobustADMM: needs a sync without an outer optimizer, and a codec without a memory")
         if getattr(sync.what, "match", "*") != "*":
-            raise ValueError(f"RobustADMM: needs a sync of all parameters, got {sync.what!r}")
+            raise RefusalError(f"RobustADMM: needs a sync of all parameters, got {sync.what!r}")
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""

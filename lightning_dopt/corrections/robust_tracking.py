@@ -10,6 +10,7 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.gradient_tracking import check_sums
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.schedules import Every
 
@@ -38,13 +39,13 @@ class RobustTracking(Correction):
         """See :meth:`Correction.check`."""
         trackers, mixing = [s for s in plan if s.what.slot == "tracker"], single_value_sync("RobustTracking", plan)
         if len(trackers) != 1 or trackers[0].topology != mixing.topology:
-            raise ValueError(
+            raise RefusalError(
                 "RobustTracking: needs one sync of what='tracker' with the same topology as the parameters"
             )
         if any(s.when != Every(1) for s in (trackers[0], mixing)):
-            raise ValueError("RobustTracking: needs both syncs in every step, when=Every(1)")
+            raise RefusalError("RobustTracking: needs both syncs in every step, when=Every(1)")
         if mixing.apply.order != "awc":
-            raise ValueError(
+            raise RefusalError(
                 f"RobustTracking: needs apply=Blocking(order='awc') for the parameters, got {mixing.apply!r}"
             )
 

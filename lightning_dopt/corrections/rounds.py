@@ -8,6 +8,7 @@ from torch import Tensor
 from lightning_dopt.combine.base import SyncLike
 from lightning_dopt.corrections.base import BoundCorrection, Context, PlanLike
 from lightning_dopt.corrections.control_variate import index
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
 
@@ -23,7 +24,7 @@ def single_delta_sync(owner: str, plan: PlanLike) -> SyncLike:
     """
     mixing = [s for s in plan if s.what.slot == "parameters"]
     if len(mixing) != 1 or mixing[0].signal != "delta" or mixing[0].apply != Blocking() or mixing[0].when.at_end:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: needs one sync of the parameters with signal='delta', a topology such as Complete() or Sample(...) "
             "and apply=Blocking()"
         )
@@ -90,7 +91,7 @@ def check_no_moments(context: Context, name: str, message: str) -> None:
     """
     for key in MOMENTS[:-1]:
         if optimizer_state(context, name, key) is not None:
-            raise ValueError(f"{message}: the inner optimizer keeps {key!r}")
+            raise RefusalError(f"{message}: the inner optimizer keeps {key!r}")
 
 
 def optimizer_state(context: Context, name: str, key: str) -> Tensor | None:

@@ -12,6 +12,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import gradients, index, zeros
 from lightning_dopt.corrections.rounds import check_no_moments
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
 
@@ -59,14 +60,14 @@ class Scaffold(Correction):
         """See :meth:`Correction.check`."""
         syncs = [sync for sync in plan if sync.what.slot in ("parameters", "gradients")]
         if len(syncs) != 1 or syncs[0].what.slot != "parameters" or syncs[0].signal != "delta":
-            raise ValueError(f"Scaffold: needs one sync, of the parameters with signal='delta', not {syncs!r}")
+            raise RefusalError(f"Scaffold: needs one sync, of the parameters with signal='delta', not {syncs!r}")
         codec = syncs[0].codec
         if not isinstance(codec, Compressor) or codec.layerwise:
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(codec={codec!r}): Scaffold needs a compressor of one flat vector without a memory, such as TopK(0.1)"
             )
         if syncs[0].apply != Blocking() or not syncs[0].combine.linear:
-            raise ValueError(f"Sync(apply={syncs[0].apply!r}): Scaffold needs Blocking() and combine=Mixing()")
+            raise RefusalError(f"Sync(apply={syncs[0].apply!r}): Scaffold needs Blocking() and combine=Mixing()")
 
     def suits(self, momentum: bool, adaptive: bool) -> str | None:
         """See :meth:`Correction.suits`."""

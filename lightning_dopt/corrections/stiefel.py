@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane
 
 Method = Literal["svd", "newton_schulz"]
@@ -94,13 +95,13 @@ class Stiefel(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         if any(sync.outer is not None for sync in plan):
-            raise ValueError("Stiefel: an outer optimizer would leave the manifold, use outer=None")
+            raise RefusalError("Stiefel: an outer optimizer would leave the manifold, use outer=None")
         late = plan.corrections[plan.corrections.index(self) + 1 :]
         if any("gradients" in c.slots and not isinstance(c, Stiefel) for c in late):
-            raise ValueError("Stiefel: must come after corrections that send gradients, such as GradientTracking")
+            raise RefusalError("Stiefel: must come after corrections that send gradients, such as GradientTracking")
         for other in plan.corrections:
             if other.slots & {"parameters", "tracker"} and not isinstance(other, (Stiefel, ConjugateGradient)):
-                raise ValueError(
+                raise RefusalError(
                     f"Stiefel: {other!r} adds gradients of different points, which is correct in Euclidean space only; use "
                     "GradientTracking(form='semi')"
                 )
@@ -201,10 +202,10 @@ class ConjugateGradient(Correction):
         """See :meth:`Correction.check`."""
         before = plan.corrections[: plan.corrections.index(self)]
         if not any(isinstance(c, Stiefel) and c.match == self.match for c in before):
-            raise ValueError(f"{self!r}: needs Stiefel(match={self.match!r}) before it in the plan")
+            raise RefusalError(f"{self!r}: needs Stiefel(match={self.match!r}) before it in the plan")
         trackers = [s for s in plan if s.what.slot == "tracker"]
         if len(trackers) != 1 or getattr(trackers[0].what, "match", "*") != self.match:
-            raise ValueError(f"{self!r}: needs a plan with one Sync(what=Tracker({self.match!r})), the same pattern")
+            raise RefusalError(f"{self!r}: needs a plan with one Sync(what=Tracker({self.match!r})), the same pattern")
 
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
@@ -253,7 +254,7 @@ class _BoundConjugateGradient(BoundCorrection):
 
 def _checked_pattern(owner: str, match: str) -> str:
     if not isinstance(match, str) or not match:
-        raise ValueError(f"{owner}(match={match!r}): must be a pattern such as '*' or 'head.*'")
+        raise RefusalError(f"{owner}(match={match!r}): must be a pattern such as '*' or 'head.*'")
     return match
 
 
@@ -261,10 +262,10 @@ def _matrices(owner: str, match: str, context: Context) -> list[tuple[Lane, Fiel
     """Return the matching parameters with their lanes."""
     found = [(lane, f) for lane in context.lanes for f in lane.fields if fnmatchcase(f.name, match)]
     if not found:
-        raise ValueError(f"{owner}(match={match!r}): matches none of the trainable parameters")
+        raise RefusalError(f"{owner}(match={match!r}): matches none of the trainable parameters")
     for _, field in found:
         if len(field.shape) != 2:
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}(match={match!r}): {field.name!r} of shape {tuple(field.shape)} is not a matrix, use a pattern that "
                 "matches matrices only"
             )

@@ -12,6 +12,7 @@ from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane, real
 
 
@@ -24,10 +25,10 @@ def check_first(correction: Correction, plan: PlanLike) -> None:
     name = type(correction).__name__
     first, *others = [c for c in plan.corrections if not isinstance(c, (Ascend, LossWeights))]
     if first is not correction:
-        raise ValueError(f"{name}: needs the gradients of the loss; put it before {first!r} in the corrections")
+        raise RefusalError(f"{name}: needs the gradients of the loss; put it before {first!r} in the corrections")
     for other in others:
         if other.second_pass:
-            raise ValueError(f"{name}: takes the second pass of a step, which {other!r} needs, too; use one of them")
+            raise RefusalError(f"{name}: takes the second pass of a step, which {other!r} needs, too; use one of them")
 
 
 def check_reference(correction: Correction, plan: PlanLike, n: int) -> None:
@@ -38,7 +39,7 @@ def check_reference(correction: Correction, plan: PlanLike, n: int) -> None:
     """
     for sync in (s for s in plan if s.what.slot == "reference"):
         if getattr(sync.what, "match", "*") != "*" or not sync.topology.is_mean(n):
-            raise ValueError(
+            raise RefusalError(
                 f"{type(correction).__name__}: needs the mean of all gradients, use Sync(what='reference') over Complete()"
             )
 
@@ -80,13 +81,15 @@ class GradientRegularization(Correction):
         self.gamma = check_float("GradientRegularization", "gamma", gamma, 0.0, open_low=True, open_high=True)
         self.eps = check_float("GradientRegularization", "eps", eps, -torch.inf, open_low=True, open_high=True)
         if eps == 0:
-            raise ValueError("GradientRegularization(eps=0): a finite difference needs a step, such as eps=gamma")
+            raise RefusalError("GradientRegularization(eps=0): a finite difference needs a step, such as eps=gamma")
 
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         check_first(self, plan)
         if any(s.what.slot == "reference" and (s.when.period != 1 or not s.when.due(1)) for s in plan):
-            raise ValueError("GradientRegularization: a sync of what='reference' must run in every step, when=Every(1)")
+            raise RefusalError(
+                "GradientRegularization: a sync of what='reference' must run in every step, when=Every(1)"
+            )
 
     def check_size(self, plan: PlanLike, n: int) -> None:
         """See :meth:`Correction.check_size`."""

@@ -23,6 +23,7 @@ from lightning_dopt._utils.checks import check_choice, check_flag, check_float, 
 from lightning_dopt.data.partition import contiguous, dirichlet, iid, routed
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import Length, PartitionSampler, common_length
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningDataModule, Trainer, is_overridden, update_dataloader
 
 Partition = Literal["iid", "dirichlet", "contiguous", "routed"]
@@ -88,7 +89,7 @@ def rank_sampler(
     check_choice("rank_sampler", "partition", partition, get_args(Partition))
     if partition in ("dirichlet", "routed"):
         if labels is None or len(labels) != n_samples:
-            raise ValueError(
+            raise RefusalError(
                 f"rank_sampler(partition={partition!r}): needs labels, one for each of {n_samples} samples"
             )
         parts = dirichlet(labels, replicas, alpha, seed) if partition == "dirichlet" else routed(labels, replicas)
@@ -195,7 +196,7 @@ def labels_of(dataset: Dataset, name: str | None = None) -> Tensor:
         if hasattr(dataset, candidate):
             return torch.as_tensor(getattr(dataset, candidate))
     shown = "targets or labels" if name is None else name
-    raise ValueError(
+    raise RefusalError(
         f"PartitionedDataModule(labels={name!r}): {type(dataset).__name__} has no attribute {shown}; "
         "set labels to the attribute with the label of every sample"
     )
@@ -205,7 +206,7 @@ def _shuffles(loader: object) -> bool:
     """Whether a loader shuffles, by its sampler; refuses samplers that the partition cannot replace."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         what = type(loader.dataset).__name__ if isinstance(loader, DataLoader) else type(loader).__name__
-        raise ValueError(f"PartitionedDataModule: train_dataloader must return one map-style DataLoader, not {what}")
+        raise RefusalError(f"PartitionedDataModule: train_dataloader must return one map-style DataLoader, not {what}")
     sampler = loader.sampler
     if isinstance(sampler, DistributedSampler):
         return bool(sampler.shuffle)
@@ -214,7 +215,7 @@ def _shuffles(loader: object) -> bool:
     size = len(loader.dataset)  # type: ignore[arg-type]
     if isinstance(sampler, RandomSampler) and not sampler.replacement and len(sampler) == size:
         return True
-    raise ValueError(
+    raise RefusalError(
         f"PartitionedDataModule: the training loader has a custom {type(sampler).__name__}, which the partition "
         "would replace; use shuffle=True or shuffle=False"
     )

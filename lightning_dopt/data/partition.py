@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 
 
 def iid(n_samples: int, parts: int, seed: int) -> list[Tensor]:
@@ -64,7 +65,7 @@ def dirichlet(labels: Tensor | Sequence[int], parts: int, alpha: float, seed: in
     labels = torch.as_tensor(labels)
     if labels.dim() != 1 or labels.is_floating_point() or labels.is_complex():
         shape = tuple(labels.shape)
-        raise ValueError(f"dirichlet(labels=<{labels.dtype}, shape {shape}>): must be one integer per sample")
+        raise RefusalError(f"dirichlet(labels=<{labels.dtype}, shape {shape}>): must be one integer per sample")
     _check("dirichlet", len(labels), parts, seed)
     check_float("dirichlet", "alpha", alpha, 0.0, open_low=True, open_high=True)
     generator = _generator(seed)
@@ -95,18 +96,18 @@ def routed(routes: Tensor | Sequence[int], parts: int) -> list[Tensor]:
     routes = torch.as_tensor(routes)
     if routes.dim() != 1 or routes.is_floating_point() or routes.is_complex():
         shape = tuple(routes.shape)
-        raise ValueError(f"routed(routes=<{routes.dtype}, shape {shape}>): must be one integer per sample")
+        raise RefusalError(f"routed(routes=<{routes.dtype}, shape {shape}>): must be one integer per sample")
     _check("routed", len(routes), parts)
     count = int(routes.max()) + 1
     if int(routes.min()) < 0 or parts % count:
-        raise ValueError(f"routed(parts={parts}): must be a multiple of the {count} routes, which count from 0")
+        raise RefusalError(f"routed(parts={parts}): must be a multiple of the {count} routes, which count from 0")
     found = []
     for rank in range(parts):
         of_route = (routes == rank % count).nonzero().flatten()
         found.append(of_route.tensor_split(parts // count)[rank // count])
     empty = [rank for rank, part in enumerate(found) if not len(part)]
     if empty:
-        raise ValueError(
+        raise RefusalError(
             f"routed(parts={parts}): rank {empty[0]} gets no samples, because route {empty[0] % count} has too few"
         )
     return found
@@ -140,4 +141,4 @@ def _check(owner: str, n_samples: int, parts: int, seed: int = 0) -> None:
     check_int(owner, "parts", parts, 1)
     check_int(owner, "seed", seed, 0)
     if n_samples < parts:
-        raise ValueError(f"{owner}(parts={parts}): must be at most the number of samples, {n_samples}")
+        raise RefusalError(f"{owner}(parts={parts}): must be at most the number of samples, {n_samples}")

@@ -12,6 +12,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.random import key
 from lightning_dopt.data.sampler import PartitionSampler
+from lightning_dopt.errors import RefusalError
 
 _TAIL = 1e-15
 
@@ -49,7 +50,7 @@ class PoissonSampler(PartitionSampler):
         size = len(self.indices)
         self.batch_size = check_int("PoissonSampler", "batch_size", batch_size, 1)
         if batch_size >= size:
-            raise ValueError(f"PoissonSampler(batch_size={batch_size}): must be below the number of samples, {size}")
+            raise RefusalError(f"PoissonSampler(batch_size={batch_size}): must be below the number of samples, {size}")
         self.num_samples = self.total_size = self.length = -(-self.length // batch_size) * batch_size
         self.rate = _rate(size, batch_size)
         """Probability with which a sample is in a batch."""

@@ -11,6 +11,7 @@ from torch.utils.data import DistributedSampler
 
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.random import key
+from lightning_dopt.errors import RefusalError
 
 Length = Literal["mean", "shortest", "longest"]
 
@@ -27,7 +28,7 @@ def common_length(parts: Sequence[Tensor], length: Length = "mean") -> int:
     check_choice("common_length", "length", length, ("mean", "shortest", "longest"))
     sizes = [len(part) for part in parts]
     if not sizes:
-        raise ValueError("common_length(parts=[]): must hold at least one part")
+        raise RefusalError("common_length(parts=[]): must hold at least one part")
     if length == "mean":
         return -(-sum(sizes) // len(sizes))
     return min(sizes) if length == "shortest" else max(sizes)
@@ -60,7 +61,9 @@ class PartitionSampler(DistributedSampler[int]):
     ) -> None:
         self.indices = torch.as_tensor(indices, dtype=torch.int64)
         if self.indices.dim() != 1 or len(self.indices) == 0:
-            raise ValueError(f"PartitionSampler(indices=<shape {tuple(self.indices.shape)}>): must be a non-empty list")
+            raise RefusalError(
+                f"PartitionSampler(indices=<shape {tuple(self.indices.shape)}>): must be a non-empty list"
+            )
         check_int("PartitionSampler", "seed", seed, 0)
         self.length = len(self.indices) if length is None else check_int("PartitionSampler", "length", length, 1)
         # One replica: the data set of this sampler is the part, which no other rank uses.

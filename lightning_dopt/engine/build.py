@@ -19,6 +19,7 @@ from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import codec_of, rotating_codec
@@ -253,5 +254,5 @@ def selected(sync: Sync, parameters: Mapping[str, Tensor]) -> list[str]:
     """
     names = sync.what.select({name: p.numel() for name, p in parameters.items()})
     if not names and not sync.what.optional:
-        raise ValueError(f"Sync(what={sync.what!r}): selects none of the {len(parameters)} trainable parameters")
+        raise RefusalError(f"Sync(what={sync.what!r}): selects none of the {len(parameters)} trainable parameters")
     return names

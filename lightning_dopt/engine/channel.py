@@ -21,6 +21,7 @@ from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.engine.transfers import Transfers
 from lightning_dopt.engine.weighted import absorbed, weighted, weighted_in_place
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.transport import TwoPhase, Way, busiest, choose, is_plain, sums
@@ -478,7 +479,7 @@ class Channel:
                 continue
             memory = self.memory if kind == "memory" else None
             if memory is not None and memory.neighbor_copies and self.state.by_neighbor == (tensor in memory.keys):
-                raise ValueError(
+                raise RefusalError(
                     f"sync '{self.label}': the checkpoint's copies of neighbors are from a run with another on_lost_peer or "
                     "patience; resume with the same"
                 )

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress.allocation import RankAllocation
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Sync
 
 
@@ -79,7 +80,7 @@ def _reduction(runner: SyncRunner) -> float:
     )
     if not isinstance(allocation, RankAllocation):
         sync = runner.sync
-        raise ValueError(
+        raise RefusalError(
             f"Sync(when={sync.when!r}, codec={sync.codec!r}): needs a codec with MeanRank(...), and no sites"
         )
     return allocation.reduction

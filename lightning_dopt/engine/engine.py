@@ -40,6 +40,7 @@ from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.roles import Role
@@ -387,11 +388,11 @@ class Engine(EngineState):
         if self._begun:
             raise RuntimeError("Engine.skip: a step has begun; call it after after_step()")
         if self.corrections:
-            raise ValueError(f"Engine.skip(steps={steps}): corrections count every step, and this plan has some")
+            raise RefusalError(f"Engine.skip(steps={steps}): corrections count every step, and this plan has some")
         self.schedule.begin_rounds(self.step)
         for step in range(self.step + 1, self.step + steps + 1):
             if self.communicates(step):
-                raise ValueError(
+                raise RefusalError(
                     f"Engine.skip(steps={steps}): ranks communicate at step {step}, which none may leave out"
                 )
         self.step += steps
@@ -632,7 +633,7 @@ class Engine(EngineState):
         runners = [runner for runner in self.all_runners if runner.label == label]
         if not runners:
             labels = ", ".join(repr(runner.label) for runner in self.all_runners)
-            raise ValueError(f"Engine.channels(label={label!r}): must be one of {labels}")
+            raise RefusalError(f"Engine.channels(label={label!r}): must be one of {labels}")
         return [lane.channel for runner in runners for lane in runner.lanes]
 
 

@@ -40,6 +40,7 @@ from lightning_dopt.engine import nonfinite
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.late import LateGradients
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.topology import Sites
 
@@ -336,7 +337,7 @@ class GradientHalf:
             return None  # where there is a device it need not be waited for
         used: list[bool] = flags.bool().tolist()
         if not any(used) and not gradients[0].runner.rounds:
-            raise ValueError(
+            raise RefusalError(
                 "no parameter has a gradient that could be sent: the loss is detached, or parameters are updated within "
                 "backward; then use a plan that averages parameters, such as local_sgd()"
             )

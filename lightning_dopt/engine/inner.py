@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lightning_dopt.corrections.base import BoundCorrection
+from lightning_dopt.errors import RefusalError
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class InnerOptimizers:
             ValueError: no optimizer has the parameter.
         """
         if name not in self._places:
-            raise ValueError(
+            raise RefusalError(
                 f"no optimizer has {name!r}: freeze it, or, without Lightning, give Engine(optimizers=...)"
             )
         optimizer, k = self._places[name]
@@ -80,7 +81,7 @@ class InnerOptimizers:
             ValueError: there are no optimizers.
         """
         if not self._optimizers:
-            raise ValueError(
+            raise RefusalError(
                 "Engine(optimizers=()): the plan takes steps in place of the inner optimizer; give Engine(optimizers=[...])"
             )
         self._corrections = corrections
@@ -145,5 +146,5 @@ def state_tensor(optimizer: Optimizer, parameters: Mapping[str, Tensor], name: s
     found = optimizer.state.get(parameters[name], {}).get(key)
     if not isinstance(found, Tensor):
         known = sorted({k for s in optimizer.state.values() for k, v in s.items() if isinstance(v, Tensor) and v.dim()})
-        raise ValueError(f"OptimizerState(key={key!r}): {type(optimizer).__name__} keeps {known} for {name!r}")
+        raise RefusalError(f"OptimizerState(key={key!r}): {type(optimizer).__name__} keeps {known} for {name!r}")
     return found

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.sync.checks import check_partial
@@ -60,27 +61,27 @@ def check_late(plan: Plan, leave_out: int) -> None:
         return
     option = f"leave_out={leave_out}"
     if plan.corrections:
-        raise ValueError(
+        raise RefusalError(
             f"{option}: late ranks skip steps, and {plan.corrections[0]!r} counts every step; use leave_out=0"
         )
     if len(plan.syncs) != 1:
-        raise ValueError(f"{option}: needs a plan with one sync, this one has {len(plan.syncs)}; use leave_out=0")
+        raise RefusalError(f"{option}: needs a plan with one sync, this one has {len(plan.syncs)}; use leave_out=0")
     _check_sync(plan.syncs[0], option)
 
 
 def _check_sync(sync: Sync, option: str) -> None:
     if sync.topology != Complete():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(topology={sync.topology!r}): neighbors need each other, with {option} use Complete(); for gossip there is "
             "patience without leave_out"
         )
     if sync.what.slot not in ("gradients", "parameters") or (sync.what.slot == "parameters" and sync.signal != "delta"):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, signal={sync.signal!r}): only gradients and changes can be added later, with {option} use "
             "signal='delta', as plans.diloco() does"
         )
     if not isinstance(sync.when, Every) or sync.apply != Blocking():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(when={sync.when!r}, apply={sync.apply!r}): ranks agree at the end of each round who contributes, with {option} "
             "use Every(...) and Blocking()"
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lightning_dopt.comm.links import Links
 from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
@@ -20,7 +21,7 @@ def check_links(plan: Plan, n: int, links: Links) -> None:
     option = "on_lost_peer='continue'" if links.continues else f"patience={links.patience!r}"
     for correction in plan.corrections:
         if not (correction.tolerates_loss or (correction.tolerates_rest and not links.continues)):
-            raise ValueError(
+            raise RefusalError(
                 f"{option}: {correction!r} remembers what lost or resting peers sent; use no such correction, "
                 "QuasiGlobalMomentum(), or on_lost_peer='end' without patience"
             )
@@ -31,23 +32,23 @@ def check_links(plan: Plan, n: int, links: Links) -> None:
 def _check_sync(sync: Sync, n: int, option: str, links: Links) -> None:
     topology, codec = sync.topology, sync.codec
     if sync.when.measured and links.continues:
-        raise ValueError(f"Sync(when={sync.when!r}): needs all ranks to decide, with {option} use Every(...)")
+        raise RefusalError(f"Sync(when={sync.when!r}): needs all ranks to decide, with {option} use Every(...)")
     if sync.when.at_end and topology.is_mean(n) and codec.exact and sync.signal == "value" and sync.combine.linear:
         return  # one sum over the ranks that are left
     if topology == Complete() or sync.signal == "delta":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(topology={topology!r}, signal={sync.signal!r}): needs every rank, with {option} use a neighbor topology such "
             "as OnePeerHypercube(), Ring() or RandomPairs()"
         )
     check_symmetric(topology, n, option)
     if as_compressor(codec)[0].budgeted:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={codec!r}): all ranks add up errors for its choices, with {option} use a fixed codec"
         )
     if not (sync.combine.linear and sync.combine.tolerates_loss):
-        raise ValueError(f"Sync(combine={sync.combine!r}): loses mass with a message, with {option} use Mixing()")
+        raise RefusalError(f"Sync(combine={sync.combine!r}): loses mass with a message, with {option} use Mixing()")
     if not codec.tolerates_loss:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={codec!r}): remembers a sum over the neighbors, with {option} use Difference(...), "
             "DeepSqueeze(...) or MoniQua(...)"
         )
@@ -60,7 +61,7 @@ def check_symmetric(peers: Topology, n: int, option: str) -> None:
         ValueError: the topology is directed or its weights are not reversible.
     """
     if peers.directed or not peers.reversible(n):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(topology={peers!r}): a lost or resting link needs reversible weights, with {option} use a symmetric topology "
             "such as OnePeerHypercube(), Ring() or RandomPairs()"
         )

@@ -14,6 +14,7 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.part import Part
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.spreading import may_spread, spreader
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 
 STEPS = 2
@@ -106,7 +107,7 @@ class MaskedGradients:
 
     def _refuse(self, name: str, masked: list[float]) -> None:
         if masked[0] and (problem := self._problem(name)) is not None:
-            raise ValueError(problem)
+            raise RefusalError(problem)
 
     def _warn(self, step: int, name: str, masked: list[float]) -> None:
         if masked[0] and (problem := self._problem(name)) is not None and not self._warned:

@@ -19,6 +19,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.host_memory import lack_on_host
 from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 Offload = bool | Literal["auto"]
@@ -61,7 +62,7 @@ def check_offload(owner: str, offload: Offload) -> Offload:
         ValueError: it is none of the three.
     """
     if not isinstance(offload, bool) and offload != "auto":
-        raise ValueError(f"{owner}(offload={offload!r}): must be True or False, or 'auto'")
+        raise RefusalError(f"{owner}(offload={offload!r}): must be True or False, or 'auto'")
     return offload
 
 
@@ -133,7 +134,7 @@ class Placement:
         elif not self.on_host and may_fit:
             self.notice = f"{self._subject} stay on {self._device}, because offloading {lack}"
         else:
-            raise ValueError(
+            raise RefusalError(
                 f"offload={offload!r}: keeping the shared model and its state off {self._device} {lack}; train LoRA adapters, "
                 "set state_dtype='bfloat16', or take a machine with more memory"
             )

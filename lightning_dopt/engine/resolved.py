@@ -16,6 +16,7 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.phased import PhasedChannel
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.transport import Transport, Way, busiest, choose, sums
 
@@ -85,7 +86,7 @@ def restore(plan: Plan, runners: Sequence[SyncRunner], state: Mapping[str, Any],
 
 
 def _refusal(label: str, what: str, then: str, now: str) -> ValueError:
-    return ValueError(
+    return RefusalError(
         f"checkpoint was written by another plan: sync '{label}' had the {what} {then!r}, this run has {now!r}"
     )
 

@@ -16,6 +16,7 @@ from lightning_dopt.comm.simulated import SimulatedWorld, lockstep
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.inner import state_tensor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.pace import LocalSteps, Turns
 
@@ -71,7 +72,7 @@ class Simulation:
         check_int("Simulation", "n", n, 1)
         self.seconds = [step_seconds] * n if isinstance(step_seconds, (int, float)) else list(step_seconds)
         if len(self.seconds) != n:
-            raise ValueError(f"Simulation(step_seconds={step_seconds!r}): must be one number or {n} numbers")
+            raise RefusalError(f"Simulation(step_seconds={step_seconds!r}): must be one number or {n} numbers")
         self.pace = pace
         self.round_steps = _round_steps(pace, self.seconds)
         """Number of steps of each rank per round; empty without ``pace``."""
@@ -177,10 +178,10 @@ def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:
     if not pace.dynamic:
         return [pace.steps] * len(seconds)
     if pace.speeds is None and min(seconds) <= 0.0:
-        raise ValueError(f"Simulation(pace={pace!r}): needs speeds, or step_seconds above 0")
+        raise RefusalError(f"Simulation(pace={pace!r}): needs speeds, or step_seconds above 0")
     speeds = pace.speeds if pace.speeds is not None else [1.0 / s for s in seconds]
     if len(speeds) != len(seconds):
-        raise ValueError(f"Simulation(pace={pace!r}): must have {len(seconds)} speeds, one per rank")
+        raise RefusalError(f"Simulation(pace={pace!r}): must have {len(seconds)} speeds, one per rank")
     return [pace.of(v, max(speeds)) for v in speeds]
 
 

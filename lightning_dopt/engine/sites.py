@@ -13,6 +13,7 @@ from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.flight import Buffers
 from lightning_dopt.engine.storage import Storage
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.transport import is_plain
@@ -85,7 +86,7 @@ class SiteChannel(Channel):
         """See :meth:`Channel.mix`."""
         if wire.need_own:
             if self.lossy:
-                raise ValueError(
+                raise RefusalError(
                     f"sync '{self.label}': a component needs this rank's message, but sites send shares; use no codec"
                 )
             wire.own = message.clone()

@@ -18,6 +18,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 
@@ -152,11 +153,11 @@ class EngineState:
         """
         state = formats.migrated("engine", state)
         if (place := self._follow(state)) is not None:  # first, since it may build the runners again
-            raise ValueError(
+            raise RefusalError(
                 f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
             )
         if ("fitter" in state) != (self.fitter is not None):
-            raise ValueError(
+            raise RefusalError(
                 "Plan(fit_link=True): only one of the checkpoint and this run can fit the link; resume with the same "
                 "on_lost_peer, patience and leave_out"
             )

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.files import first_line
 
@@ -53,7 +54,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
 
     task = json.loads((folder / CONFIG).read_bytes()).get("task_type")
     if task != "CAUSAL_LM":
-        raise ValueError(
+        raise RefusalError(
             f"the adapter has the task_type {task}, not CAUSAL_LM: load it with peft, whose merge_and_unload() merges it"
         )
     name = base or base_name(folder)
@@ -62,7 +63,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
     try:
         model = causal_lm.load(name, dtype=start.get("dtype", "float32"), quantize=start.get("quantize"))
     except (OSError, ValueError) as error:
-        raise ValueError(f"cannot load the base model {name}; name it with --base: {first_line(error)}") from error
+        raise RefusalError(f"cannot load the base model {name}; name it with --base: {first_line(error)}") from error
     if "checksum" in training and training["checksum"] != causal_lm.checksum(model):
         warnings.warn(f"{name} has other weights than the adapter was trained on; --base names a model", stacklevel=1)
     if training.get("stops"):
@@ -75,7 +76,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
             warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated")  # in the code of peft
             return peft.PeftModel.from_pretrained(model, str(folder), torch_device="cpu")
     except RuntimeError as error:
-        raise ValueError(f"the adapter does not fit {name}: name its own base model with --base") from error
+        raise RefusalError(f"the adapter does not fit {name}: name its own base model with --base") from error
 
 
 def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -99,7 +100,7 @@ def tokenizer_source(folder: Path, base: str | None) -> str:
 def _dequantize(model: Any, name: str) -> None:
     """Put plain layers back. ``model.dequantize()`` would leave the matrices of GPT-2 transposed."""
     if not getattr(model, "is_loaded_in_4bit", False):
-        raise ValueError(f"--merge: cannot undo the quantization of {name}; name the unquantized model with --base")
+        raise RefusalError(f"--merge: cannot undo the quantization of {name}; name the unquantized model with --base")
     from bitsandbytes.functional import dequantize_4bit
     from transformers.pytorch_utils import Conv1D
 

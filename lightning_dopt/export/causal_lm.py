@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
+
 ADAPTER = "default"
 """The name that ``peft`` gives a model's only adapter."""
 _TOKENIZER_FILES = (
@@ -95,7 +97,7 @@ def targeted(layers: Sequence[str], targets: Sequence[str]) -> list[str]:
     for target in targets:
         if not any(f".{layer}".endswith(f".{target}") for layer in layers):
             known = ", ".join(dict.fromkeys(layer.rpartition(".")[2] for layer in layers))
-            raise ValueError(
+            raise RefusalError(
                 f"--model.lora_targets: no linear layer of the blocks is named {target!r}; choose from {known}"
             )
     endings = tuple(f".{target}" for target in targets)

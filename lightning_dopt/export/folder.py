@@ -13,6 +13,7 @@ from torch import nn
 
 from lightning_dopt.checkpoints import addresses, shard_folders
 from lightning_dopt.checkpoints.rank_files import UNFINISHED
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, card, causal_lm, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
@@ -61,9 +62,9 @@ def export_checkpoint(
         OSError: a file is missing, or the folder holds a model already or cannot be written.
     """
     if "://" in str(folder):
-        raise ValueError(f"{folder}: must be a local folder; upload it afterwards")
+        raise RefusalError(f"{folder}: must be a local folder; upload it afterwards")
     if base is not None and not merge:
-        raise ValueError("--base: names the model that an adapter is merged into; add --merge")
+        raise RefusalError("--base: names the model that an adapter is merged into; add --merge")
     target = Path(folder).expanduser()
     if target.exists() and not target.is_dir():
         raise NotADirectoryError(f"{folder} is a file; the order is: dopt export CHECKPOINT FOLDER")
@@ -72,14 +73,14 @@ def export_checkpoint(
     source = os.path.expanduser(checkpoint)
     if os.path.isfile(os.path.join(source, adapters.CONFIG)):
         if not merge or target.resolve() == Path(source).resolve():
-            raise ValueError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
+            raise RefusalError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
         saved = _merged(Path(source), base)
     else:
         saved = _read(source, trust, start, store_options)
         if merge:
             saved |= _without_adapter(saved, base)
     if not saved["state_dict"]:
-        raise ValueError(f"{checkpoint} holds no weights")
+        raise RefusalError(f"{checkpoint} holds no weights")
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target, prefix=".export") as part:  # an error leaves the old model whole
         code = formats.write(saved["state_dict"], saved.get(formats.KEY), Path(part))
@@ -109,7 +110,7 @@ def _without_adapter(saved: Mapping[str, Any], base: str | None) -> dict[str, An
     """Return the entries of a checkpoint that change when its adapter is merged; none if its model is whole."""
     about = saved.get(formats.KEY)
     if about is None and any(".lora_" in name for name in saved["state_dict"]):
-        raise ValueError("--merge: the checkpoint does not describe its adapter; see lightning_dopt.export.describe")
+        raise RefusalError("--merge: the checkpoint does not describe its adapter; see lightning_dopt.export.describe")
     if about is None or about.get("kind") != "peft":
         return {}
     with tempfile.TemporaryDirectory() as adapter:

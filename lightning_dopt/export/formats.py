@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import lowrank
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters
 from lightning_dopt.export.causal_lm import ADAPTER, bars_on_terminals_only, unzip
 from lightning_dopt.lowrank.registry import METHODS
@@ -39,15 +40,15 @@ def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
         return _plain(state, folder)
     kind, prefix = about.get("kind"), about.get("prefix", "")
     if kind not in _WRITERS:
-        raise ValueError(f"checkpoint[{KEY!r}] has the kind {kind!r}; known are {', '.join(_WRITERS)}")
+        raise RefusalError(f"checkpoint[{KEY!r}] has the kind {kind!r}; known are {', '.join(_WRITERS)}")
     names = {name: name.replace("_orig_mod.", "") for name in state}  # torch.compile wraps modules
     own = {new.removeprefix(prefix): state[old] for old, new in names.items() if new.startswith(prefix)}
     if not own:
-        raise ValueError(f"checkpoint[{KEY!r}] has the prefix {prefix!r}, with which no weight begins")
+        raise RefusalError(f"checkpoint[{KEY!r}] has the prefix {prefix!r}, with which no weight begins")
     try:
         return _WRITERS[kind](own, about, folder)
     except KeyError as error:
-        raise ValueError(f"checkpoint[{KEY!r}] of the kind {kind!r} lacks {error}") from error
+        raise RefusalError(f"checkpoint[{KEY!r}] of the kind {kind!r} lacks {error}") from error
 
 
 def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
@@ -58,7 +59,7 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
     config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     kind = getattr(transformers, about["class"], None)
     if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
-        raise ValueError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
+        raise RefusalError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
     if "lora" in about:
         state = _merged(state, **about["lora"])
     if "low_rank" in about:
@@ -121,7 +122,7 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
         if ADAPTER in name.split(".") or name in about.get("also_trained", ())
     }
     if not adapter:
-        raise ValueError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
+        raise RefusalError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
     _save(
         {name.replace(f".{ADAPTER}", ""): value for name, value in adapter.items()},
         folder / "adapter_model.safetensors",
@@ -174,7 +175,7 @@ def _assign(model: torch.nn.Module, state: State) -> None:
     try:
         model.load_state_dict(state, assign=True)
     except RuntimeError as error:
-        raise ValueError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
+        raise RefusalError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
 
 
 def _save(tensors: Mapping[str, Tensor], file: Path) -> None:

@@ -17,6 +17,7 @@ from torch import nn
 
 from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.comm import plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.export.formats import KEY
 from lightning_dopt.files.text import first_line
@@ -53,7 +54,7 @@ def mean_checkpoint(path: str, trust: bool = False, start: Callable[[], nn.Modul
     if "means" in pointer:
         return _mean_of_replicas(path, pointer, trust)
     if "state_dict" not in main:
-        raise ValueError(f"{path} is no checkpoint of Lightning: it has no 'state_dict'")
+        raise RefusalError(f"{path} is no checkpoint of Lightning: it has no 'state_dict'")
     if updates.KEY in main and not main["state_dict"]:
         module = start() if start is not None else _pretrained(path, main.get(KEY, {}))
         if isinstance(module, LightningModule):
@@ -85,7 +86,7 @@ def _mean_of_replicas(path: str, pointer: State, trust: bool) -> State:
 def _pretrained(path: str, about: State) -> nn.Module:
     """Create the model that a run of ``llm/finetune`` began with."""
     if "start" not in about:
-        raise ValueError(
+        raise RefusalError(
             f"{path} has updates, but no weights (save='updates'): add --config with the run's config.yaml, from which the "
             "module that it began with is created"
         )
@@ -100,7 +101,7 @@ def _sharded(path: str, trust: bool) -> State:
         if fs.glob(f"{place}/*.distcp"):
             raise FileNotFoundError(f"{path}: this node has only shards of its own ranks; export on the node of rank 0")
         inside = sorted(os.path.relpath(file, place) for file in fs.glob(f"{place}/*.ckpt"))
-        raise ValueError(
+        raise RefusalError(
             f"{path} is a folder, not a checkpoint" + (f": take {Path(path, inside[-1])}" if inside else "")
         )
     with _local(path) as folder:
@@ -118,12 +119,12 @@ def _read(path: str, trust: bool) -> State:
                 found = torch.load(file, map_location="cpu", weights_only=not trust, mmap=zipped)
         except pickle.UnpicklingError as error:
             if not zipped:
-                raise ValueError(f"{path} is no checkpoint of Lightning") from error
-            raise ValueError(f"{path} holds objects that could run code; if you trust it, add --trust") from error
+                raise RefusalError(f"{path} is no checkpoint of Lightning") from error
+            raise RefusalError(f"{path} holds objects that could run code; if you trust it, add --trust") from error
         except Exception as error:  # torch raises many kinds for other files
-            raise ValueError(f"cannot read the checkpoint {path}: {first_line(error)}") from error
+            raise RefusalError(f"cannot read the checkpoint {path}: {first_line(error)}") from error
     if not isinstance(found, dict):
-        raise ValueError(f"{path} is no checkpoint of Lightning: it holds a {type(found).__name__}")
+        raise RefusalError(f"{path} is no checkpoint of Lightning: it holds a {type(found).__name__}")
     return found
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from lightning_dopt.errors import RefusalError
+
 __all__ = [
     "ALIASED_VALUES",
     "CONFIG_BYTES",
@@ -50,8 +52,8 @@ def check_run(n: int, steps: int, parameters: int | None = None) -> None:
         ValueError: one is above its limit; the message names the option and the limit.
     """
     if n > RANKS:
-        raise ValueError(f"-n={n}: at most {RANKS:,} ranks")
+        raise RefusalError(f"-n={n}: at most {RANKS:,} ranks")
     if steps > STEPS:
-        raise ValueError(f"--steps={steps}: at most {STEPS:,} steps")
+        raise RefusalError(f"--steps={steps}: at most {STEPS:,} steps")
     if parameters is not None and parameters > PARAMETERS:
-        raise ValueError(f"--parameters={parameters}: at most {PARAMETERS:,} parameters")
+        raise RefusalError(f"--parameters={parameters}: at most {PARAMETERS:,} parameters")

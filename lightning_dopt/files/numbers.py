@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from lightning_dopt.errors import RefusalError
+
 _PLAIN = {0x2212: "-"} | {0xFEE0 + ord(sign): sign for sign in "0123456789+-.,%"}
 """The minus of typography, and the wide forms of East Asian keyboards."""
 _SPACED = re.compile(r"[-+]?\d{1,3}([ '\u2019\u00a0\u202f]\d{3})+([.,]\d*)?")
@@ -48,7 +50,7 @@ class NumberStyle:
         if len(set(found.values())) < 2:
             return next(iter(found.values()), None)
         if self.decimal is None and "," in cell:
-            raise ValueError(f"{cell.strip()!r} may be {found['.']:g} or {found[',']:g}; write the one that is meant")
+            raise RefusalError(f"{cell.strip()!r} may be {found['.']:g} or {found[',']:g}; write the one that is meant")
         return found[self.decimal or "."]
 
 

@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
 
 File = str | os.PathLike[str]
@@ -56,7 +57,7 @@ _START = 512
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
-class FileError(ValueError):
+class FileError(RefusalError):
     """A file that cannot be used. The message is one line that begins with the file."""
 
     def __str__(self) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import Places, overlapping
 
 __all__ = [
@@ -210,7 +211,7 @@ class FlatTensors:
         wanted = set(names)
         picked = [(group, lane) for group, lane in self._groups if group <= wanted]
         if set().union(*(group for group, _ in picked)) != wanted:
-            raise ValueError("FlatTensors.select: these tensors are not complete lanes")
+            raise RefusalError("FlatTensors.select: these tensors are not complete lanes")
         return [lane for _, lane in picked]
 
     def part(self, names: Iterable[str]) -> FlatTensors:
@@ -375,7 +376,7 @@ class FlatBuffers:
                     if buffer is None
                     else f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}"
                 )
-                raise ValueError(
+                raise RefusalError(
                     f"buffer {field.name!r} {has}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
                 )
             found[field.name] = buffer

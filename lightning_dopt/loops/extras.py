@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.loops.weights import load_state, state_of
 
 
@@ -44,7 +45,7 @@ def load(path: Any, state: Mapping[str, Any], objects: Mapping[str, Any]) -> dic
     for name in objects:
         if name not in state["more"]:
             saved = ", ".join(state["more"]) or "none"
-            raise ValueError(f"run.resume({name}=...): {path} was saved without it; its objects are: {saved}")
+            raise RefusalError(f"run.resume({name}=...): {path} was saved without it; its objects are: {saved}")
     for name, each in objects.items():
         load_state(each, state["more"][name])
     return dict(state.get("values", {}))

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, fabric
 from lightning_dopt.loops import calls
 from lightning_dopt.loops.run import Run, is_site
@@ -109,7 +110,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         before = [(p, p.grad, _version(p.grad)) for p in self._outside_the_run()]
         super().backward(*args, **kwargs)
         if any(p.grad is not gradient or _version(gradient) != version for p, gradient, version in before):
-            raise ValueError(
+            raise RefusalError(
                 "FabricStrategy: a module has no optimizer in the run; pass one to fabric.setup, or freeze it"
             )
 

@@ -21,6 +21,7 @@ from torch import nn
 
 from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt._utils.random import key
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.loops import calls, trainer_folders
@@ -142,7 +143,7 @@ class AttachedTrainer:
         if args.max_grad_norm:
             checks.check_directions(run.plan, [], f"max_grad_norm={args.max_grad_norm}", "")
         if args.fp16 and any(sync.when.reads_lr for sync in run.plan):
-            raise ValueError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
+            raise RefusalError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
         has_others = run.at_site or run.world_size > 1
         if has_others and (advice := outer_momentum.few_rounds(run.plan, trainer.state.max_steps)):
             rank_zero_warn(advice)
@@ -391,9 +392,9 @@ def _refuse_options(trainer: Any) -> None:
         f"optim={args.optim.value!r}": re.search("lomo|layerwise", args.optim.value),
     } | {name: getattr(args, name, False) for name in ("auto_find_batch_size", "enable_jit_checkpoint")}
     if name := next(filter(refused.get, refused), None):
-        raise ValueError(f"attach_trainer: {name} does not work with replicas that train apart; leave it out")
+        raise RefusalError(f"attach_trainer: {name} does not work with replicas that train apart; leave it out")
     if args.n_gpu > 1 or args.world_size < int(os.environ.get("WORLD_SIZE", "1")):
-        raise ValueError("attach_trainer: start one process for each GPU, as with torchrun, or set use_cpu=True")
+        raise RefusalError("attach_trainer: start one process for each GPU, as with torchrun, or set use_cpu=True")
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.facts import facts_of
 from lightning_dopt.strategies.sites.constants import EXPORT
 
@@ -67,7 +68,7 @@ def counting_schedulers(given: Any) -> list[Any]:
     schedulers = [each.scheduler if type(each).__name__ == "AcceleratedScheduler" else each for each in listed]
     for each in schedulers:
         if not counts_steps(each):
-            raise ValueError(
+            raise RefusalError(
                 f"run.steps(schedulers={type(each).__name__}): takes schedulers of torch that follow the step; call this one "
                 "yourself"
             )

@@ -27,6 +27,7 @@ from lightning_dopt.comm import Ledger, ProcessGroupWorld, SyncError, contributo
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.engine import Engine, equal
 from lightning_dopt.engine.placement import Offload, check_offload
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.lightning._private import is_lost_connection
@@ -98,7 +99,7 @@ class Run(Steps):
                 run._preset = {name: "auto" for name in ("evaluate", "offload") if name not in options}
             return run
         if cls is not Run:
-            raise ValueError(f"{cls.__name__}: derive it from SiteRun to train in a hosted run or at a bucket")
+            raise RefusalError(f"{cls.__name__}: derive it from SiteRun to train in a hosted run or at a bucket")
         from lightning_dopt.loops.site import SiteRun  # which derives from this class
 
         return super().__new__(SiteRun)
@@ -199,7 +200,7 @@ class Run(Steps):
     def _choose_plan(self, plan: Any, url: str | Path | None, site_options: State) -> Plan:
         """Return the plan among the ranks."""
         if site_options:
-            raise ValueError(f"attach(site_options={site_options!r}): needs an address, `dopt host` or `dopt join`")
+            raise RefusalError(f"attach(site_options={site_options!r}): needs an address, `dopt host` or `dopt join`")
         plan = embeddings.with_dense_tables(as_part("attach", "plan", plan, Plan, plans.published()), self.loop.module)
         if self._evaluate == "anchor":
             anchor_model.check_anchors("attach", plan)
@@ -280,7 +281,7 @@ class Run(Steps):
             yield before
             idle = idle + 1 if self.step == before else 0
             if idle >= IDLE_PASSES:
-                raise ValueError(
+                raise RefusalError(
                     f"run.steps: the loop has not stepped the optimizer in {idle} passes; take one step in each, and accumulate "
                     "gradients in a loop within it"
                 )
@@ -309,7 +310,7 @@ class Run(Steps):
     def _replace_optimizer(self, position: int, optimizer: Optimizer) -> None:
         """Continue the plan as after a resume, with another optimizer."""
         if self.engine.corrections:
-            raise ValueError(
+            raise RefusalError(
                 f"attach: the plan's {self.engine.plan.corrections[0]!r} cannot follow a new optimizer; keep the attached one and "
                 "clear its state, or call run.finish() and attach the new one"
             )
@@ -628,7 +629,7 @@ class Run(Steps):
 
         def restore(state: State) -> None:
             if not {"state_dict", "optimizer_states", "more"} <= state.keys():
-                raise ValueError(
+                raise RefusalError(
                     f"run.resume: {path} was not written by run.save; load it into the model yourself, and resume from another path"
                 )
             self.values |= extras.load(path, state, objects)
@@ -732,6 +733,6 @@ def _refuse_unsuitable(model: nn.Module, optimizers: Sequence[Optimizer]) -> Non
     }
     wrappers = {"DistributedDataParallel", "DataParallel", "FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
     if found := kinds & {*wrappers, "SyncBatchNorm", "ZeroRedundancyOptimizer", "DTensor"}:
-        raise ValueError(f"attach: {max(found)} communicates in every step; give a plain model and optimizer instead")
+        raise RefusalError(f"attach: {max(found)} communicates in every step; give a plain model and optimizer instead")
     if any(hasattr(each.step, "attached") for each in optimizers):
-        raise ValueError("attach: the optimizer belongs to another run; call finish() of that run first")
+        raise RefusalError("attach: the optimizer belongs to another run; call finish() of that run first")

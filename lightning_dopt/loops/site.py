@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.loops.run import Run, State, is_address
 from lightning_dopt.plan import Plan, Sync
@@ -52,13 +53,13 @@ class SiteRun(Run):
     def _choose_plan(self, plan: Any, url: str | Path | None, site_options: State) -> Plan:
         if is_address(plan):
             if url is not None:
-                raise ValueError(f"attach(plan={str(plan)!r}, url={str(url)!r}): give one address")
+                raise RefusalError(f"attach(plan={str(plan)!r}, url={str(url)!r}): give one address")
             plan, url = "slow_link", plan
         self.url = hosted.store_url("attach", url)
         self.plan = _between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
         check_plan(self.plan)
         if unknown := site_options.keys() - set(_OPTIONS):
-            raise ValueError(f"attach(site_options=...): no option {min(unknown)!r}; there are {', '.join(_OPTIONS)}")
+            raise RefusalError(f"attach(site_options=...): no option {min(unknown)!r}; there are {', '.join(_OPTIONS)}")
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = Options(
             **{"name": hosted.site_name(), **site_options},
@@ -106,7 +107,7 @@ class SiteRun(Run):
             ValueError: the run has another model, or the loop has announced another end before.
         """
         if self._joined and total != self.loop.total and self.loop.stopped:
-            raise ValueError(
+            raise RefusalError(
                 f"run.steps(total={total}): this machine has ended the run at step {self.step}; give the last step of the run "
                 "to each call, and leave the loop with `break`"
             )

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from lightning_dopt._utils.patch import patch
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.loops.collectives import UserCollectives
 from lightning_dopt.loops.weights import parameters_of
 from lightning_dopt.strategies.base.driver import LoopDriver
@@ -118,10 +119,12 @@ class Steps:
         if not self.follows(optimizer) or self.driver.position(optimizer) in self._synced:
             return backward and backward()
         if self._needs_forward and not (self._begun or backward) and self.driver.is_clock(optimizer):
-            raise ValueError("attach: the model was not called in training mode; begin steps with run.before_step()")
+            raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")
         self.before_step()
         if self.driver.engine.passes == 2:
-            raise ValueError("attach: the plan takes two passes; it needs optimizer.step(closure) and no loss scaling")
+            raise RefusalError(
+                "attach: the plan takes two passes; it needs optimizer.step(closure) and no loss scaling"
+            )
         result = self.driver.wrap(backward or (lambda: None), optimizer)()
         position = self.driver.position(optimizer)
         self._synced.add(position)
@@ -147,13 +150,13 @@ class Steps:
 
     def _before_update(self, optimizer: Optimizer) -> None:
         if self.driver.scaler is None and not self._has_stepped and _is_called_by_scaler():
-            raise ValueError("attach(scaler=None): a GradScaler skips steps on some ranks only; pass it as scaler")
+            raise RefusalError("attach(scaler=None): a GradScaler skips steps on some ranks only; pass it as scaler")
         position = self.driver.position(optimizer)
         gradient, version = self._newest.get(position, (None, 0))
         is_changed = gradient is not None and gradient._version != version and not self._may_clip_first
         if is_changed and (position in self._synced) == self._directs:
             when = "before" if self._directs else "after"  # the sync of such a plan makes steps of the gradients
-            raise ValueError(f"attach: this plan needs gradients to be clipped or scaled {when} run.sync_gradients()")
+            raise RefusalError(f"attach: this plan needs gradients to be clipped or scaled {when} run.sync_gradients()")
         self.sync_gradients(optimizer)
         self._in_step = self._has_stepped = True
         if self._collectives is not None:
@@ -231,7 +234,7 @@ class Steps:
             self._unseen += 1
         if self._unseen >= UNSEEN_STEPS:
             self._unseen = 0
-            raise ValueError(
+            raise RefusalError(
                 f"attach: a new {type(optimizer).__name__} trains other parameters of the model than the attached optimizer, "
                 "which no longer steps, so nothing is exchanged; call run.finish(), then attach the new optimizer"
             )

@@ -13,6 +13,7 @@ from typing import Any
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.own_paths import OwnPaths
 from lightning_dopt.comm import plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
 FILE = "lightning_dopt.ckpt"
@@ -77,7 +78,7 @@ def to_resume(disks: Disks, folder: Path, wanted: Any) -> str | None:
             return None
     state = disks.agreed(f"cannot resume from {wanted}", Path(wanted, STATE).read_text)
     if len(set(disks.gather(json.loads(state)["global_step"]).values())) > 1:
-        raise ValueError(f"resume_from_checkpoint={str(wanted)!r}: ranks were given different steps; pass True")
+        raise RefusalError(f"resume_from_checkpoint={str(wanted)!r}: ranks were given different steps; pass True")
     return str(wanted)
 
 

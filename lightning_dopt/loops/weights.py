@@ -9,6 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_dopt.errors import RefusalError
+
 _COMPILED = "_orig_mod"
 """The attribute under which the result of ``torch.compile`` holds its module."""
 
@@ -79,12 +81,12 @@ class Weights:
             return
         named = self.model.named_parameters()
         if name := next((name for name, p in named if p.requires_grad and id(p) not in held), None):
-            raise ValueError(
+            raise RefusalError(
                 f"attach: an optimizer has parameters that the model lacks, and none has the model's {name!r}; make the "
                 "optimizer when the model is complete, or freeze the weights that it shall not train"
             )
         if not all(isinstance(each, nn.Parameter) for each in self.others):
-            raise ValueError("attach: an optimizer trains a plain tensor outside the model; make it an nn.Parameter")
+            raise RefusalError("attach: an optimizer trains a plain tensor outside the model; make it an nn.Parameter")
         self.module = nn.ModuleDict({"model": self.model, "others": nn.ParameterList(self.others)})
 
     def state_dict(self, left_out: Collection[str]) -> dict[str, Any]:
@@ -109,7 +111,7 @@ class Weights:
         """
         saved = state.get("other_parameters", [])
         if len(saved) != len(self.others):
-            raise ValueError(
+            raise RefusalError(
                 f"attach: the checkpoint has {len(saved)} parameters outside the model, and the optimizers have "
                 f"{len(self.others)}; resume with the same model and loss"
             )

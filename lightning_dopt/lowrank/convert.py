@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.utils import parametrize
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.method import Factors, Method
 from lightning_dopt.lowrank.ranks import Rank, Site, affordable, given
 from lightning_dopt.lowrank.registry import method as named
@@ -75,32 +76,32 @@ def _stack(model: nn.Module, blocks: str) -> nn.ModuleList | nn.Sequential:
         stack = model.get_submodule(blocks)
     except AttributeError:
         found = [n for n, m in model.named_modules() if isinstance(m, (nn.ModuleList, nn.Sequential)) and n]
-        raise ValueError(
+        raise RefusalError(
             f"convert(blocks={blocks!r}): {type(model).__name__} has no such module; possible are {found}"
         ) from None
     if not isinstance(stack, (nn.ModuleList, nn.Sequential)):
-        raise ValueError(f"convert(blocks={blocks!r}): {type(stack).__name__} is not a ModuleList or Sequential")
+        raise RefusalError(f"convert(blocks={blocks!r}): {type(stack).__name__} is not a ModuleList or Sequential")
     if not len(stack):
-        raise ValueError(f"convert(blocks={blocks!r}): the stack is empty")
+        raise RefusalError(f"convert(blocks={blocks!r}): the stack is empty")
     if any(isinstance(m, Factors) for m in stack.modules()):
-        raise ValueError(f"convert(blocks={blocks!r}): is already converted")
+        raise RefusalError(f"convert(blocks={blocks!r}): is already converted")
     return stack
 
 
 def _targets(block: nn.Module, targets: Sequence[str] | None, path: str) -> list[str]:
     """The names of the layers to replace, in the order of the first block."""
     if isinstance(targets, str):
-        raise ValueError(f"convert(targets={targets!r}): must be a list of names")
+        raise RefusalError(f"convert(targets={targets!r}): must be a list of names")
     modules = {name: m for name, m in block.named_modules() if name}
     if targets is None:
         names = [name for name, m in modules.items() if type(m) is nn.Linear]
         if not names:
-            raise ValueError(f"convert: {path} has no nn.Linear layer")
+            raise RefusalError(f"convert: {path} has no nn.Linear layer")
         return names
     for pattern in targets:
         if not any(fnmatchcase(name, pattern) for name in modules):
             linears = [name for name, m in modules.items() if isinstance(m, nn.Linear)]
-            raise ValueError(
+            raise RefusalError(
                 f"convert(targets={targets!r}): {path} has no {pattern!r}; its linear layers are {linears}"
             )
     return [name for name in modules if any(fnmatchcase(name, pattern) for pattern in targets)]
@@ -110,14 +111,16 @@ def _linear(block: nn.Module, path: str, name: str) -> nn.Linear:
     try:
         module = block.get_submodule(name)
     except AttributeError:
-        raise ValueError(f"convert: {path} has no {name!r}, but the first block does; remove it from targets") from None
+        raise RefusalError(
+            f"convert: {path} has no {name!r}, but the first block does; remove it from targets"
+        ) from None
     if type(module) is not nn.Linear:
         kind = type(module).__name__
-        raise ValueError(f"convert: {path}.{name} is of type {kind}, only nn.Linear itself can be replaced")
+        raise RefusalError(f"convert: {path}.{name} is of type {kind}, only nn.Linear itself can be replaced")
     if hasattr(module.weight, "device_mesh"):
-        raise ValueError(f"convert: {path}.{name} is sharded; convert first, then shard")
+        raise RefusalError(f"convert: {path}.{name} is sharded; convert first, then shard")
     if parametrize.is_parametrized(module) or module._forward_hooks or module._forward_pre_hooks:
-        raise ValueError(f"convert: {path}.{name} has hooks or parametrizations, which would be lost")
+        raise RefusalError(f"convert: {path}.{name} has hooks or parametrizations, which would be lost")
     return module
 
 
@@ -128,11 +131,11 @@ def _check_sites(sites: Sequence[Site], per_block: int) -> None:
         like, weight = sites[k % per_block], site.linear.weight
         if site.linear.weight.shape != like.linear.weight.shape:
             shapes = f"{tuple(weight.shape)} and {tuple(like.linear.weight.shape)}"
-            raise ValueError(f"convert: {site.path} and {like.path} have weights of different shapes, {shapes}")
+            raise RefusalError(f"convert: {site.path} and {like.path} have weights of different shapes, {shapes}")
         if (site.linear.bias is None) != (like.linear.bias is None):
-            raise ValueError(f"convert: only one of {site.path} and {like.path} has a bias")
+            raise RefusalError(f"convert: only one of {site.path} and {like.path} has a bias")
         if id(weight) in seen:
-            raise ValueError(f"convert: {site.path} shares its weight with {seen[id(weight)]}")
+            raise RefusalError(f"convert: {site.path} shares its weight with {seen[id(weight)]}")
         seen[id(weight)] = site.path
 
 
@@ -148,10 +151,10 @@ def _ranks(
 ) -> list[int]:
     check_choice("convert", "profile", profile, ("uniform", "middle"))
     if (rank is None) == (budget is None):
-        raise ValueError(f"convert(rank={rank!r}, budget={budget!r}): set exactly one of them")
+        raise RefusalError(f"convert(rank={rank!r}, budget={budget!r}): set exactly one of them")
     if budget is None:
         if profile != "uniform":
-            raise ValueError(f"convert(profile={profile!r}): needs budget=...; with rank=... set one rank per block")
+            raise RefusalError(f"convert(profile={profile!r}): needs budget=...; with rank=... set one rank per block")
         return given(rank, low, depth)
     if not low:
         return []

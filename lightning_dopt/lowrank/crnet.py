@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cross_layer import (
     Carried,
     CrossLinear,
@@ -153,7 +154,7 @@ class CrossBlock(nn.Module):
             if isinstance(out, Tensor):
                 return out
             if len(out) != 1:
-                raise ValueError(f"CRNet(recompute={mode!r}): blocks must return exactly one tensor")
+                raise RefusalError(f"CRNet(recompute={mode!r}): blocks must return exactly one tensor")
             packed.append(type(out))
             return out[0]
 
@@ -188,14 +189,14 @@ def _key(kwargs: dict[str, Any]) -> str:
     for name, value in kwargs.items():
         if isinstance(value, Tensor):
             return name
-    raise ValueError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
+    raise RefusalError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
 
 
 def _hidden(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
     """The hidden state: the first argument, or the first tensor among keyword arguments."""
     if args:
         if not isinstance(args[0], Tensor):
-            raise ValueError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
+            raise RefusalError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
         return args[0]
     return kwargs[_key(kwargs)]
 
@@ -203,9 +204,9 @@ def _hidden(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
 def _check_arguments(hidden: Tensor, args: tuple[Any, ...], kwargs: dict[str, Any], recompute: str) -> None:
     for name in _CACHES:
         if kwargs.get(name) is not None:
-            raise ValueError(
+            raise RefusalError(
                 f"CRNet(recompute={recompute!r}): recomputation would fill {name} twice; train with use_cache=False"
             )
     others = [v for v in (*args, *kwargs.values()) if isinstance(v, Tensor) and v is not hidden]
     if any(v.requires_grad for v in others):
-        raise ValueError(f"CRNet(recompute={recompute!r}): only the first argument of a block may require gradients")
+        raise RefusalError(f"CRNet(recompute={recompute!r}): only the first argument of a block may require gradients")

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress._precision import full_precision
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.method import Method
 
 
@@ -77,7 +78,7 @@ class Grass(Method):
         layers = _layers(model)
         measured = [layer.scores for layer in layers if layer.scores is not None]
         if not layers or len(measured) != len(layers):
-            raise ValueError(f"Grass.select: needs a converted model and Grass.measure, got {type(model).__name__}")
+            raise RefusalError(f"Grass.select: needs a converted model and Grass.measure, got {type(model).__name__}")
         scores = torch.cat(measured) if total is None else total(torch.cat(measured))
         for layer in layers:
             layer.scores = None

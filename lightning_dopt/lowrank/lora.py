@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cola_sltrain import SparseLinear
 from lightning_dopt.lowrank.grass import GrassLinear
 from lightning_dopt.lowrank.method import FactoredLinear, Factors, Method
@@ -116,7 +117,7 @@ def restart(model: nn.Module, optimizers: Sequence[Optimizer] = (), keep: float 
     check_float("restart", "keep", keep, 0.0, 1.0)
     layers = _lora_layers(model)
     if not layers:
-        raise ValueError(f"restart: {type(model).__name__} has no LoRA layers")
+        raise RefusalError(f"restart: {type(model).__name__} has no LoRA layers")
     for module in layers.values():
         module.merge()
         module.merged_adapters.clear()
@@ -161,9 +162,9 @@ def merge(model: nn.Module) -> nn.Module:
         if isinstance(module, (FactoredLinear, GrassLinear, SparseLinear)):
             found[path] = _dense(module)
         elif isinstance(module, Factors):
-            raise ValueError(f"merge: {path} is a {type(module).__name__}, which is not equivalent to one matrix")
+            raise RefusalError(f"merge: {path} is a {type(module).__name__}, which is not equivalent to one matrix")
     if not found:
-        raise ValueError(f"merge: {type(model).__name__} has no low-rank layers")
+        raise RefusalError(f"merge: {type(model).__name__} has no low-rank layers")
     for path, linear in found.items():
         parent, _, child = path.rpartition(".")
         setattr(model.get_submodule(parent), child, linear)

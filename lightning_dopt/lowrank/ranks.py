@@ -8,6 +8,8 @@ from typing import Any, Literal, NamedTuple
 
 from torch import nn
 
+from lightning_dopt.errors import RefusalError
+
 Rank = int | float | list[int] | dict[str, int] | dict[str, float] | dict[str, list[int]] | None
 """One rank for all, a fraction of the smaller dimension, one per low-rank block, or any of these by pattern of layer names."""
 
@@ -51,7 +53,7 @@ def given(rank: Any, sites: Sequence[Site], depth: int) -> list[int]:
         names = {site.name for site in sites}
         for pattern in rank:
             if not any(fnmatchcase(name, pattern) for name in names):
-                raise ValueError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
+                raise RefusalError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
     return [_checked(_chosen(rank, site), rank, site, depth) for site in sites]
 
 
@@ -61,13 +63,13 @@ def _chosen(rank: Any, site: Site) -> Any:
     for pattern, value in rank.items():
         if fnmatchcase(site.name, pattern):
             return value
-    raise ValueError(f"convert(rank={rank!r}): has no pattern for {site.name!r}")
+    raise RefusalError(f"convert(rank={rank!r}): has no pattern for {site.name!r}")
 
 
 def _checked(value: Any, rank: Any, site: Site, depth: int) -> int:
     if isinstance(value, (list, tuple)):
         if len(value) != depth:
-            raise ValueError(f"convert(rank={rank!r}): needs one rank for each of the {depth} low-rank blocks")
+            raise RefusalError(f"convert(rank={rank!r}): needs one rank for each of the {depth} low-rank blocks")
         value = value[site.place]
     elif (
         isinstance(value, float) and value > 1 and value.is_integer()
@@ -75,11 +77,11 @@ def _checked(value: Any, rank: Any, site: Site, depth: int) -> int:
         value = int(value)
     elif isinstance(value, float):
         if not 0 < value <= 1:
-            raise ValueError(f"convert(rank={rank!r}): a fraction of the smaller dimension must be in (0, 1]")
+            raise RefusalError(f"convert(rank={rank!r}): a fraction of the smaller dimension must be in (0, 1]")
         value = max(1, round(value * site.full))
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= site.full:
         shape = f"{site.linear.out_features} x {site.linear.in_features}"
-        raise ValueError(f"convert(rank={rank!r}): {site.path} is {shape}, its rank must be from 1 to {site.full}")
+        raise RefusalError(f"convert(rank={rank!r}): {site.path} is {shape}, its rank must be from 1 to {site.full}")
     return value
 
 
@@ -107,9 +109,9 @@ def affordable(
         ValueError: a budget out of range, or too small for rank 1.
     """
     if isinstance(budget, bool) or not isinstance(budget, (int, float)) or not budget > 0:
-        raise ValueError(f"convert(budget={budget!r}): must be a number of parameters, or a fraction in (0, 1)")
+        raise RefusalError(f"convert(budget={budget!r}): must be a number of parameters, or a fraction in (0, 1)")
     if isinstance(budget, float) and budget >= 1:
-        raise ValueError(
+        raise RefusalError(
             f"convert(budget={budget!r}): a fraction must be below 1; use an integer for a number of parameters"
         )
     allowed = budget if isinstance(budget, int) else int(budget * dense)
@@ -120,7 +122,7 @@ def affordable(
 
     low, high = 1, 2 * max(site.full for site in sites)
     if total(ranks(low)) > allowed:
-        raise ValueError(f"convert(budget={budget!r}): even ranks of 1 need {total(ranks(low))} parameters")
+        raise RefusalError(f"convert(budget={budget!r}): even ranks of 1 need {total(ranks(low))} parameters")
     while low < high:
         middle = (low + high + 1) // 2
         low, high = (middle, high) if total(ranks(middle)) <= allowed else (low, middle - 1)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.optim.per_tensor import loss_of
 
 
@@ -25,7 +26,7 @@ class Combined(Optimizer):
 
     def __init__(self, *optimizers: Optimizer) -> None:
         if not optimizers:
-            raise ValueError("Combined(): needs at least one optimizer")
+            raise RefusalError("Combined(): needs at least one optimizer")
         self.optimizers = optimizers
         super().__init__([group for o in optimizers for group in o.param_groups], optimizers[-1].defaults)
 

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt._utils.tensors import local
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.optim.per_tensor import loss_of
 
 Scale = Literal["adamw", "spectral"]
@@ -86,7 +87,7 @@ class Dion2(Optimizer):
         super().add_param_group(param_group)
         for p in self.param_groups[-1]["params"]:
             if p.dim() < 2:
-                raise ValueError(
+                raise RefusalError(
                     f"Dion2(params): must be matrices, not a tensor of shape {tuple(p.shape)}; use AdamW for it"
                 )
             _ranks(p)
@@ -257,7 +258,7 @@ def _ranks(p: Tensor) -> dist.ProcessGroup | None:
     if not cut:
         return None
     if len(cut) > 1 or not placements[cut[0]].is_shard(0):
-        raise ValueError(
+        raise RefusalError(
             f"Dion2(params): placements {placements} are not supported; shard rows only, as fully_shard does"
         )
     ranks: dist.ProcessGroup = p.device_mesh.get_group(cut[0])  # type: ignore[attr-defined]

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.optim.per_tensor import PerTensor
 
 
@@ -60,14 +61,14 @@ class MultiMomentumAdam(PerTensor):
         for beta in betas:
             check_float(name, "betas", beta, 0.0, 1.0, open_high=True)
         if len(betas) != len(weights) or not betas or min(weights) < 0 or sum(weights) > 1 + 1e-9:
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(betas={tuple(betas)}, weights={tuple(weights)}): needs one weight of at least 0 per momentum, with a "
                 "sum of at most 1"
             )
         if beta2 is not None:
             check_float(name, "beta2", beta2, 0.0, 1.0, open_high=True)
         elif base == "adopt":
-            raise ValueError(f"{name}(base='adopt', beta2=None): ADOPT needs a second moment; set beta2")
+            raise RefusalError(f"{name}(base='adopt', beta2=None): ADOPT needs a second moment; set beta2")
         super().__init__(
             params,
             {

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt._utils.identity import described
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.optim import delayed_nesterov
 from lightning_dopt.optim.stale_momentum import StaleMomentum
 from lightning_dopt.outer.inner import Inner as Inner
@@ -106,7 +107,7 @@ class SGD(Outer):
         self.momentum = check_float(owner, "momentum", momentum, 0.0, 1.0, open_high=True)
         self.nesterov = check_flag(owner, "nesterov", nesterov)
         if nesterov and momentum == 0.0:
-            raise ValueError("SGD(nesterov=True): needs a momentum in (0, 1), got momentum=0")
+            raise RefusalError("SGD(nesterov=True): needs a momentum in (0, 1), got momentum=0")
 
     def build(self, anchors: list[Tensor]) -> Optimizer:
         """See :meth:`Outer.build`."""

@@ -11,6 +11,7 @@ from typing import ParamSpec, TypeVar
 
 from lightning_dopt._utils.part import Part, as_part
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 P = ParamSpec("P")
@@ -42,10 +43,10 @@ def method_options(method: Callable[P, R]) -> Callable[P, R]:
             given = signature.bind(*args, **kwargs)
             given.apply_defaults()
             option = parsed and _option(parsed[1], parsed[2], given.arguments, defaults)
-            if not parsed or not option or type(error) is not ValueError:
+            if not parsed or not option or type(error) is not RefusalError:
                 raise
             text = f"{method.__name__}({option}={given.arguments[option]!r}): {parsed[3]}"
-            raise ValueError(text) from error
+            raise RefusalError(text) from error
 
     return named
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import GossipMomentum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -45,7 +46,7 @@ def adloco(
     try:
         groups = Groups(trainers).members if trainers is not None else []
     except ValueError as error:
-        raise ValueError(f"adloco(trainers={trainers!r}): must name every rank from 0 on exactly once") from error
+        raise RefusalError(f"adloco(trainers={trainers!r}): must name every rank from 0 on exactly once") from error
     phases: list[tuple[int | None, Topology]] = []
     while len(groups) > 1:
         phases.append(((len(phases) + 1) * merge_every, Groups(groups)))

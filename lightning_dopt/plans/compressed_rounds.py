@@ -7,6 +7,7 @@ from typing import Literal
 from lightning_dopt._utils.checks import check_choice, check_flag
 from lightning_dopt.compress import Compressor, CountSketch, ErrorFeedback, FedZip, RandK, TopK
 from lightning_dopt.corrections import ClipLocal, ControlVariate, Correction, NoisyGradients, Scaffold
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -77,7 +78,7 @@ def sketched(
     codec = codec or CountSketch(0.1)
     omega = codec.variance(_SHAPE)
     if not codec.linear or omega is None:
-        raise ValueError(
+        raise RefusalError(
             f"sketched(codec={codec!r}): must be linear and unbiased, such as CountSketch(0.1) or RandK(0.1)"
         )
     outer = SGD(outer_lr if outer_lr is not None else 1.0 / (1.0 + omega))
@@ -157,7 +158,7 @@ def scallion(
     codec = codec or RandK(0.1)
     omega = codec.variance(_SHAPE)
     if omega is None:
-        raise ValueError(
+        raise RefusalError(
             f"scallion(codec={codec!r}): must be unbiased, such as RandK(0.1); for biased ones use scafcom"
         )
     topology = client_topology("scallion", fraction, counts, seed)

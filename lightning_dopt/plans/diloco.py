@@ -4,6 +4,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -55,7 +56,7 @@ def diloco(
     check_float("diloco", "outer_lr", outer_lr, 0.0, open_low=True)
     check_float("diloco", "outer_momentum", outer_momentum, 0.0, 1.0, open_high=True)
     if nesterov and outer_momentum == 0.0:
-        raise ValueError(
+        raise RefusalError(
             "diloco(nesterov=True, outer_momentum=0): Nesterov needs a momentum in (0, 1), use nesterov=False"
         )
     outer = SGD(lr=outer_lr, momentum=outer_momentum, nesterov=nesterov)
@@ -64,7 +65,7 @@ def diloco(
     check_int("diloco", "within", within, 1)
     if within > 1:
         if not isinstance(topology, Complete):
-            raise ValueError(
+            raise RefusalError(
                 f"diloco(within={within}, topology={topology!r}): sites exchange with all others, use topology=None"
             )
         mean = Sync(what="gradients", topology=Sites(within))

@@ -8,6 +8,7 @@ from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt.compress import Factors, Int4, KeepEnergy, LowRank, MeanRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
@@ -39,8 +40,8 @@ def dilocox(
 
     With ``rule="paper"`` all matrices have one rank ``r``: the mean of the ranks of the last ``window`` averaged messages. Rounds
     then have ``sync_every (rank - r) / rank`` steps. See :class:`~lightning_dopt.compress.MeanRank` and
-    :class:`~lightning_dopt.sync.schedules.ByRank`. ``rule="energy"`` is ours: every ``window`` rounds, each matrix gets the smallest
-    rank that keeps the fraction ``keep`` of its energy, and ranks never grow.
+    :class:`~lightning_dopt.sync.schedules.ByRank`. ``rule="energy"`` is ours: every ``window`` rounds, each matrix gets the
+    smallest rank that keeps the fraction ``keep`` of its energy, and ranks never grow.
 
     The paper also uses pipeline parallelism: ``PipelineStrategy(pipeline_size=2, plan=plans.dilocox())`` combines both. The
     default values are ours.
@@ -71,13 +72,13 @@ def dilocox(
     if keep is not None:
         check_float("dilocox", "keep", keep, 0.0, 1.0, open_low=True, open_high=True)
     if least is not None and check_int("dilocox", "least", least, 1) > sync_every:
-        raise ValueError(f"dilocox(least={least}, sync_every={sync_every}): must be at most sync_every")
+        raise RefusalError(f"dilocox(least={least}, sync_every={sync_every}): must be at most sync_every")
     factors = Factors(LowRank(rank, min_ratio=1.0), codec if codec is not None else Int4())
     compressor: Compressor = factors
     when: When = Every(sync_every) if least is None else ByBytes(sync_every, least)
     if check_choice("dilocox", "rule", rule, ("energy", "paper")) == "paper":
         if keep is None or rank == 1:
-            raise ValueError(
+            raise RefusalError(
                 f"dilocox(rule='paper', keep={keep}, rank={rank}): adapts the rank; needs keep and a rank above 1"
             )
         compressor, when = MeanRank(factors, keep, window), ByRank(sync_every, least or 1)

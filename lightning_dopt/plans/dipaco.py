@@ -6,6 +6,7 @@ from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt.combine import Mixing, Rescaled
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
@@ -56,11 +57,11 @@ def dipaco(
     check_int("dipaco", "sync_every", sync_every, 1)
     check_flag("dipaco", "rescale", rescale)
     if not paths or not modules or any(len(path) != len(modules) for path in paths):
-        raise ValueError(f"dipaco(paths={paths!r}, modules={modules!r}): every path needs one entry for each level")
+        raise RefusalError(f"dipaco(paths={paths!r}, modules={modules!r}): every path needs one entry for each level")
     for alternative in (a for path in paths for a in path):
         check_int("dipaco", "paths", alternative, 0)
     if counts is not None and len(counts) != len(paths):
-        raise ValueError(f"dipaco(counts={counts!r}): must have one number for each of {len(paths)} paths")
+        raise RefusalError(f"dipaco(counts={counts!r}): must have one number for each of {len(paths)} paths")
     outer = outer_optimizer("dipaco", outer_lr, outer_momentum)
     syncs = []
     for level, match in enumerate(modules):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.corrections import ConduciveGradient, Langevin
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.sync.schedules import After, Every, Until
@@ -38,7 +39,7 @@ def fsgld(sync_every: int = 20, fit: int = 200, temperature: float = 1.0, seed: 
     check_int("fsgld", "sync_every", sync_every, 1)
     check_int("fsgld", "seed", seed, 0)
     if check_int("fsgld", "fit", fit, 0) in (1, 2, 3):
-        raise ValueError(f"fsgld(fit={fit}): must be 0 or an integer of at least 4")
+        raise RefusalError(f"fsgld(fit={fit}): must be 0 or an integer of at least 4")
     noise = Langevin(temperature, seed)
     visits = Sync(After(fit, Every(sync_every)) if fit else Every(sync_every), signal="value", topology=Permute(seed))
     if not fit:

@@ -17,6 +17,7 @@ from lightning_dopt.corrections import (
     LocalTracking,
     QuasiGlobalMomentum,
 )
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.sync.apply import Blocking
@@ -94,7 +95,7 @@ def gossip(
     when = Every(sync_every)
     codec = codec_for_values(codec)
     if isinstance(made, GradientTracking) and sync_every > 1:
-        raise ValueError(
+        raise RefusalError(
             f"gossip(correction={correction!r}, sync_every={sync_every}): needs a message in every step, use 'local_tracking'"
         )
     extra = []

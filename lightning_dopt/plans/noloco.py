@@ -5,6 +5,7 @@ from __future__ import annotations
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import GossipMomentum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -65,7 +66,7 @@ def noloco(
     check_int("noloco", "seed", seed, 0)
     check_int("noloco", "group", group, 2)
     if max(fragments, overlap + 1) > sync_every:
-        raise ValueError(
+        raise RefusalError(
             f"noloco(sync_every={sync_every}, fragments={fragments}, overlap={overlap}): needs at least fragments and more "
             "than overlap steps per round"
         )

@@ -9,6 +9,7 @@ from lightning_dopt.compress import Identity, Phases, Sign
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.corrections import ClipLocal, FrozenAdam
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 
@@ -54,7 +55,7 @@ def one_bit_adam(
     check_int("one_bit_adam", "dense_steps", dense_steps, 1)
     if check_choice("one_bit_adam", "scale", scale, ("mean", "rms")) == "rms":
         if codec is not None:
-            raise ValueError(f"one_bit_adam(scale='rms'): sets the codec, so leave out codec={codec!r}")
+            raise RefusalError(f"one_bit_adam(scale='rms'): sets the codec, so leave out codec={codec!r}")
         codec = Sign(_WHOLE_TENSOR, scale="rms", layerwise=True)
     adam = FrozenAdam(dense_steps, stable, bias_correction=bias_correction)
     phases = Phases([Identity(), codec if codec is not None else Sign()], [dense_steps])

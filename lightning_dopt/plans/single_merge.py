@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.sync.schedules import After, AtEnd, Every, Until
@@ -45,7 +46,9 @@ def single_merge(
     check_int("single_merge", "dense_steps", dense_steps, 0)
     check_int("single_merge", "seed", seed, 0)
     if (dense_from is None) != (dense_steps == 0):
-        raise ValueError(f"single_merge(dense_from={dense_from!r}, dense_steps={dense_steps!r}): give both or neither")
+        raise RefusalError(
+            f"single_merge(dense_from={dense_from!r}, dense_steps={dense_steps!r}): give both or neither"
+        )
     topology = topology or RandomPairs(seed)
     sparse = Sync(Every(sync_every), signal="value", topology=Thinned(topology, p, seed + 1) if p < 1 else topology)
     window = []

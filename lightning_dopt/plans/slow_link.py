@@ -8,6 +8,7 @@ from typing import Any
 from lightning_dopt._earlier.options import of_slow_link
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -87,18 +88,18 @@ def slow_link(
     count = min(2, sync_every) if fragments is None else check_int("slow_link", "fragments", fragments, 1)
     delay = 3 * sync_every // 8 if overlap is None else check_int("slow_link", "overlap", overlap, 0)
     if count > sync_every:
-        raise ValueError(f"slow_link(fragments={count}, sync_every={sync_every}): must be at most sync_every")
+        raise RefusalError(f"slow_link(fragments={count}, sync_every={sync_every}): must be at most sync_every")
     if delay >= sync_every:
-        raise ValueError(f"slow_link(overlap={delay}, sync_every={sync_every}): must be below sync_every")
+        raise RefusalError(f"slow_link(overlap={delay}, sync_every={sync_every}): must be below sync_every")
     if bits is not None and codec is not None:
-        raise ValueError(f"slow_link(bits={bits}, codec={codec!r}): give one of them")
+        raise RefusalError(f"slow_link(bits={bits}, codec={codec!r}): give one of them")
     if bits not in (None, *BITS):
-        raise ValueError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
+        raise RefusalError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
     packing = codec_of(bits or 4) if codec is None else codec
     streaming = of_slow_link(**earlier)
     # Saved configurations of format 4 get a ScaledNesterov, which the two earlier options replace.
     if streaming is not None and not isinstance(outer, ScaledNesterov | None):
-        raise ValueError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
+        raise RefusalError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
     rule: Outer | None = outer or BoundedNesterov()
     merge: Merge = Rebase()
     at_once = Blocking()

@@ -6,6 +6,7 @@ from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress import E3M0
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD, Outer
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -67,7 +68,7 @@ def streaming_diloco(
     check_int("streaming_diloco", "overlap", overlap, 0)
     check_float("streaming_diloco", "alpha", alpha, 0.0, 1.0)
     if overlap >= sync_every:
-        raise ValueError(f"streaming_diloco(overlap={overlap}, sync_every={sync_every}): must be below sync_every")
+        raise RefusalError(f"streaming_diloco(overlap={overlap}, sync_every={sync_every}): must be below sync_every")
     merge = Lerp(alpha) if alpha else Replace()
     return fragmented(
         "streaming_diloco",
@@ -108,7 +109,7 @@ def fragmented(
     check_int(owner, "sync_every", sync_every, 1)
     check_int(owner, "fragments", count, 1)
     if count > sync_every:
-        raise ValueError(f"{owner}(fragments={count}, sync_every={sync_every}): must be at most sync_every")
+        raise RefusalError(f"{owner}(fragments={count}, sync_every={sync_every}): must be at most sync_every")
     complete = isinstance(topology, Complete)
     if not complete and isinstance(codec, Compressor) and not codec.exact:
         codec = Difference(codec)

@@ -6,6 +6,7 @@ from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections import Correction, LossWeights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.gossip import CorrectionName, Order, gossip
@@ -56,7 +57,7 @@ def weighted_gossip(
     if weighting == "row_stochastic":
         return gossip(NodeWeighted(graph, shares, counts, rule), correction=correction, order=order)
     if rule != "metropolis":
-        raise ValueError(f"weighted_gossip(weighting='loss', rule={rule!r}): applies to 'row_stochastic' only")
+        raise RefusalError(f"weighted_gossip(weighting='loss', rule={rule!r}): applies to 'row_stochastic' only")
     plan = gossip(graph, correction=correction, order=order)
     weights: list[Correction] = [LossWeights(shares, counts)]
     return Plan(plan.syncs, [*weights, *plan.corrections])

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import patch
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.privacy.weights import checksum
 
 
@@ -69,7 +70,7 @@ class Attributes:
         for name in names if finite() else ():
             with self._poisoned([name]):
                 if not finite():
-                    raise ValueError(
+                    raise RefusalError(
                         f"DifferentialPrivacy: the loss reads the attribute {name!r}, which could keep something of other "
                         f"samples; if it depends on no sample, pass public=[{name!r}]"
                     )

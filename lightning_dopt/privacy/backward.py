@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.privacy.per_sample import Named
 
 
@@ -35,7 +36,7 @@ class Backward:
     def _accept(self, name: str, arriving: tuple[Tensor | None, ...]) -> None:
         expected, (gradient,) = self._expected.pop(name, None), arriving
         if expected is None or gradient is None or not _equal(gradient, expected):
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: a gradient without clipping and noise reaches {name!r}; return the whole loss from "
                 "training_step, and change gradients in on_before_optimizer_step"
             )

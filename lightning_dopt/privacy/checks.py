@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy, LightningModule, SingleDeviceStrategy, Trainer
 from lightning_dopt.strategies import NAMES, ReplicaStrategy
 
@@ -37,17 +38,17 @@ def check_trainer(trainer: Trainer, module: LightningModule) -> None:
     for callback in trainer.callbacks:  # type: ignore[attr-defined]
         kind = _library_class(callback)
         if kind.__module__.startswith("lightning_dopt.") and kind.__name__ not in _CALLBACKS | _INTERNAL:
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: {kind.__name__} works on the samples without clipping and noise; remove it"
             )
         if kind.__name__ in _TUNERS:
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: {kind.__name__} trains without callbacks, so without noise; tune on public data"
             )
     if not module.automatic_optimization:
-        raise ValueError("DifferentialPrivacy: needs automatic optimization")
+        raise RefusalError("DifferentialPrivacy: needs automatic optimization")
     if getattr(trainer.precision_plugin, "scaler", None) is not None:
-        raise ValueError(
+        raise RefusalError(
             "Trainer(precision='16-mixed'): DifferentialPrivacy does not work with a loss scale; use 'bf16-mixed'"
         )
 
@@ -55,7 +56,7 @@ def check_trainer(trainer: Trainer, module: LightningModule) -> None:
 def _check_strategy(trainer: Trainer) -> None:
     strategy = trainer.strategy
     if _library_class(strategy) not in _STRATEGIES:
-        raise ValueError(
+        raise RefusalError(
             f"DifferentialPrivacy: needs strategy 'ddp', a ReplicaStrategy or a single device, not {type(strategy).__name__}"
         )
     if not isinstance(strategy, ReplicaStrategy):
@@ -63,7 +64,7 @@ def _check_strategy(trainer: Trainer) -> None:
     for option in ("leave_out", "pace"):
         value = getattr(strategy, option)
         if value:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(strategy).__name__}({option}={value!r}): DifferentialPrivacy needs every rank at every step"
             )
 
@@ -82,9 +83,9 @@ def check_module(module: LightningModule) -> None:
     """
     for name, part in module.named_modules():
         if isinstance(part, _BatchNorm) and part.training:
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: the layer {name!r} ({type(part).__name__}) mixes the samples of a batch; use GroupNorm"
             )
     names = [name for name, p in module.named_parameters() if p.requires_grad and p.is_complex()]
     if names:
-        raise ValueError(f"DifferentialPrivacy: the parameter {names[0]!r} is complex; use real ones")
+        raise RefusalError(f"DifferentialPrivacy: the parameter {names[0]!r} is complex; use real ones")

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.strategies import ReplicaStrategy
 
@@ -44,7 +45,7 @@ class Diff2(Part):
         self.smoothness = check_float("Diff2", "smoothness", smoothness, 0.0, open_low=True)
         self.noise_multiplier = check_float("Diff2", "noise_multiplier", noise_multiplier, 0.0, open_high=True)
         if noise_multiplier and smoothness == math.inf:
-            raise ValueError("Diff2(smoothness=inf): must be finite, or noise_multiplier=0")
+            raise RefusalError("Diff2(smoothness=inf): must be finite, or noise_multiplier=0")
         self.restart_every = check_int("Diff2", "restart_every", restart_every, 1)
 
     def check_trainer(self, trainer: Trainer, poisson: bool) -> None:
@@ -55,13 +56,13 @@ class Diff2(Part):
         """
         optimizer = trainer.optimizers[0]
         if not isinstance(optimizer, torch.optim.SGD):
-            raise ValueError(
+            raise RefusalError(
                 f"{self!r}: needs torch.optim.SGD, with steps that follow the gradient, not {type(optimizer).__name__}"
             )
         if not poisson and trainer.num_training_batches != 1:
-            raise ValueError(f"{self!r}: needs a PoissonSampler, or all samples in one batch")
+            raise RefusalError(f"{self!r}: needs a PoissonSampler, or all samples in one batch")
         if trainer.world_size > 1 and not isinstance(trainer.strategy, ReplicaStrategy):
-            raise ValueError(
+            raise RefusalError(
                 f"{self!r}: each rank has an estimate of its own, which only a ReplicaStrategy saves; "
                 "use ReplicaStrategy(Sync(what='gradients')) instead of 'ddp'"
             )
@@ -82,7 +83,7 @@ class Diff2(Part):
         elements = sum(p.numel() for p in _trained(module).values())
         growth = rate * self.smoothness * weight * math.sqrt(elements) if self.noise_multiplier else 0.0
         if growth * self.noise_multiplier >= 1.0:
-            raise ValueError(
+            raise RefusalError(
                 f"{self!r}: steps would grow by their own noise; with this learning rate, model and batch size noise_multiplier "
                 f"must be below {1.0 / growth:.2g}"
             )

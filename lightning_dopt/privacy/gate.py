@@ -16,6 +16,7 @@ from torch import Tensor
 from lightning_dopt._utils import patch as _patch
 from lightning_dopt._utils.random import forked_random, key
 from lightning_dopt.data.poisson import PoissonSampler
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, CombinedLoader, LightningModule, Trainer, rank_zero_warn
 from lightning_dopt.privacy import _private
 from lightning_dopt.privacy.attributes import Attributes
@@ -152,7 +153,7 @@ class Gate:
 
     def _optimize(self, run: Call, optimizer: Any, index: int, kwargs: Any) -> Any:
         if not any(callback is self.owner for callback in self.trainer.callbacks):  # type: ignore[attr-defined]
-            raise ValueError(
+            raise RefusalError(
                 "DifferentialPrivacy: was removed from the Trainer during the fit, as a tuner does; tune on public data"
             )
         check_module(self.module)
@@ -170,7 +171,7 @@ class Gate:
     def _strategy_step(self, step: Call, *args: Any, **kwargs: Any) -> Any:
         """Take the place of the module's ``training_step`` within the strategy's, so that DDP sees the private loss only."""
         if self._backward is not None:
-            raise ValueError(
+            raise RefusalError(
                 "DifferentialPrivacy: the optimizer or a correction of the plan takes two passes on one batch, which would "
                 "use each sample twice"
             )

@@ -12,6 +12,7 @@ import torch
 
 from lightning_dopt.checkpoints._private_loops import accumulates, training_loaders
 from lightning_dopt.checkpoints.resume import SECRET
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.account import Account, largest, steps_left
 from lightning_dopt.privacy.diff2 import Diff2, Recursion
@@ -97,7 +98,7 @@ class Mechanism:
         self._index = index
         poisson, windows = self.sampling.poisson, trainer.accumulate_grad_batches
         if poisson and windows != 1:
-            raise ValueError(f"Trainer(accumulate_grad_batches={windows}): each batch of a PoissonSampler is a step")
+            raise RefusalError(f"Trainer(accumulate_grad_batches={windows}): each batch of a PoissonSampler is a step")
         if self.options.estimator is not None:
             self.options.estimator.check_trainer(trainer, poisson)
             self._recursion.to(trainer.lightning_module.device)
@@ -106,7 +107,7 @@ class Mechanism:
     def _checked(self, sampling: Sampling) -> Sampling:
         delta = self.account.budget.delta
         if delta * sampling.samples >= 1.0:
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy(delta={delta:g}): must be below one by the number of samples, {1 / sampling.samples:.1e}"
             )
         if sampling.poisson and sampling.sampler.seeded:
@@ -124,13 +125,13 @@ class Mechanism:
         elif first:
             assert limit is not None
             if left == math.inf:
-                raise ValueError(
+                raise RefusalError(
                     "DifferentialPrivacy(noise_multiplier=None): needs Trainer(max_steps=...) or max_epochs"
                 )
             saved = self.noise if self._layout is not None else 0.0  # a counted epoch keeps its noise
             self.noise = max(saved, self.account.budget.noise_for(limit, self._rate, left) if left else 0.0)
             if self.noise == math.inf:
-                raise ValueError(
+                raise RefusalError(
                     f"DifferentialPrivacy(max_epsilon={limit:g}): leaves no budget for {left:g} more steps"
                 )
             rank_zero_info(
@@ -156,7 +157,7 @@ class Mechanism:
         else:
             limit, after = self.options.max_epsilon, self.account.budget.epsilon(step)
             if limit is not None and after > limit:
-                raise ValueError(f"DifferentialPrivacy(max_epsilon={limit:g}): the next step would need {after:.3g}")
+                raise RefusalError(f"DifferentialPrivacy(max_epsilon={limit:g}): the next step would need {after:.3g}")
             self._layout, self._counted_noise = self.sampling.layout, step[0]
             self.account.rest[2] = max(0, self.account.rest[2] - 1)
         self.account.known_noise |= self.options.seed is not None
@@ -212,7 +213,7 @@ class Mechanism:
         trained = {name for name, p in per_sample.module.named_parameters() if p.requires_grad}
         missing = set() if trained <= self._reached else set(per_sample.unreached(batch, index)) - self._reached
         if missing:
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: the parameter {min(missing)!r} has no gradient from any single sample; freeze it, or "
                 "use it in training_step (with activation checkpointing: use_reentrant=False)"
             )

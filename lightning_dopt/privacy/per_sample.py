@@ -14,6 +14,7 @@ from torchmetrics import Metric
 
 from lightning_dopt._utils.tensors import leaves, map_tensors, wide
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.privacy._private import uncompiled_step
 
@@ -133,7 +134,7 @@ class PerSample:
             return rows(trained, *part)
         except RuntimeError as error:
             reason = str(error).splitlines()[0]
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy(at_once={self.at_once}): training_step does not work with torch.func.vmap; "
                 f"use at_once=1, which is slower ({reason})"
             ) from error
@@ -187,12 +188,12 @@ def tensors_of(batch: Any) -> list[Tensor]:
     """
     found = [leaf for leaf in leaves(batch) if leaf is not None]
     if others := [type(leaf).__name__ for leaf in found if not isinstance(leaf, Tensor)]:
-        raise ValueError(
+        raise RefusalError(
             f"DifferentialPrivacy: batches must consist of tensors, in lists, tuples and mappings, got a {others[0]}"
         )
     if not found or any(t.dim() == 0 or len(t) != len(found[0]) for t in found):
         shapes = ", ".join(str(tuple(t.shape)) for t in found)
-        raise ValueError(
+        raise RefusalError(
             f"DifferentialPrivacy: tensors of a batch must have the samples in their first dimension, got {shapes or 'none'}"
         )
     return found

@@ -12,6 +12,7 @@ from torch.utils import data
 
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import PartitionSampler
+from lightning_dopt.errors import RefusalError
 
 _WITHOUT_REPLACEMENT = (data.SequentialSampler, data.RandomSampler, data.DistributedSampler, PartitionSampler)
 
@@ -23,7 +24,7 @@ def training_sampler(loaders: list[Any]) -> tuple[Any, int]:
         ValueError: there is not exactly one loader, or its sampler is not among those that are allowed.
     """
     if len(loaders) != 1 or not isinstance(loaders[0], data.DataLoader):
-        raise ValueError(f"DifferentialPrivacy: needs one DataLoader for training, got {len(loaders)} loaders")
+        raise RefusalError(f"DifferentialPrivacy: needs one DataLoader for training, got {len(loaders)} loaders")
     batches: Any = loaders[0].batch_sampler
     sampler = loaders[0].sampler if batches is None else batches
     if type(batches) is data.BatchSampler:
@@ -33,7 +34,7 @@ def training_sampler(loaders: list[Any]) -> tuple[Any, int]:
         )
         if type(sampler) is PoissonSampler or (type(sampler) in _WITHOUT_REPLACEMENT and not repeats):
             return sampler, batches.batch_size
-    raise ValueError(
+    raise RefusalError(
         f"DifferentialPrivacy: {type(sampler).__name__} may use a sample twice in an epoch; use shuffle=True or a PoissonSampler"
     )
 
@@ -55,9 +56,11 @@ class Sampling:
         self.samples = len(getattr(self.sampler, "indices", self.dataset))
         self.origins = origins(self.dataset, getattr(self.sampler, "indices", None))
         if self.poisson and self.sampler.batch_size != self.batch_size:
-            raise ValueError(f"PoissonSampler(batch_size={self.sampler.batch_size}): the loader has {self.batch_size}")
+            raise RefusalError(
+                f"PoissonSampler(batch_size={self.sampler.batch_size}): the loader has {self.batch_size}"
+            )
         if any(len(torch.unique(indices)) < len(indices) for indices in self.origins.values()):
-            raise ValueError("DifferentialPrivacy: the training set holds a sample twice; use each index once")
+            raise RefusalError("DifferentialPrivacy: the training set holds a sample twice; use each index once")
         self._firsts: tuple[Tensor, Tensor] | None = None
 
     def describes(self, loaders: list[Any]) -> bool:
@@ -93,7 +96,7 @@ class Sampling:
         """
         sampler, start = self.sampler, index * self.batch_size
         if size not in (self.batch_size, len(sampler) % self.batch_size):
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: a batch of {self.batch_size} samples has tensors of length {size}; "
                 "give each sample one row in the first dimension"
             )

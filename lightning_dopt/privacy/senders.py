@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import patched, wrap
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CombinedLoader, Trainer
 from lightning_dopt.privacy import _private
 from lightning_dopt.privacy.sampling import Sampling
@@ -112,7 +113,7 @@ class Senders:
         if _ALLOWED.match(module) or self.is_public(name):
             return
         if self.closed or (self.trainer.sanity_checking and self._checks_training_samples()):
-            raise ValueError(
+            raise RefusalError(
                 f"DifferentialPrivacy: {name} sends something to other ranks without noise; if it depends on no sample, "
                 f"pass public=[{name!r}]"
             )
@@ -153,7 +154,7 @@ class Senders:
             if metric.update_count > before.get(id(metric), 0) and not self.is_public(name):
                 self._trained_metrics.add(id(metric))
                 if _private.is_persistent(metric):
-                    raise ValueError(
+                    raise RefusalError(
                         f"DifferentialPrivacy: checkpoints would hold the metric {name!r} of training samples without "
                         "noise; call its persistent(False)"
                     )
@@ -180,7 +181,7 @@ class Senders:
                 continue
             validated = self.private_validation and name in _private.logged_names(trainer, validation=True)
             if validated or name in _private.logged_names(trainer, validation=False):
-                raise ValueError(
+                raise RefusalError(
                     f"DifferentialPrivacy: {owner.__name__} follows {name!r}, which comes from protected samples without "
                     f"noise; follow a value of public validation data, or if it depends on no sample pass public=[{name!r}]"
                 )

@@ -7,6 +7,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
+
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _ROUNDING = 1e-4
 """Relative change of a buffer that a mean of equal copies may cause."""
@@ -41,7 +43,7 @@ class Weights:
         named = {name: p for name, p in self.module.named_parameters() if not self.is_public(name)}
         lazy = [name for name, p in named.items() if isinstance(p, nn.UninitializedParameter)]
         if lazy:
-            raise ValueError(f"DifferentialPrivacy: the parameter {lazy[0]!r} is lazy; run a forward pass before fit")
+            raise RefusalError(f"DifferentialPrivacy: the parameter {lazy[0]!r} is lazy; run a forward pass before fit")
         sums = [checksum(p) for p in named.values()]
         self._seal = list(named), torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []
 
@@ -123,7 +125,7 @@ def _is_rounded(value: Tensor, exact: Tensor) -> bool:
 
 
 def _refusal(where: str, kind: str, name: str) -> ValueError:
-    return ValueError(
+    return RefusalError(
         f"DifferentialPrivacy: {where} changes the {kind} {name!r}, which could keep something of the samples without noise; "
         f"if it depends on no sample, pass public=[{name!r}]"
     )

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt.comm.groups import device_backend, device_of
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import ParallelStrategy
 
 _WITHOUT_BACKEND = ("mps", "xla", "meta")
@@ -23,7 +24,7 @@ def refuse_devices(owner: str, devices: Sequence[torch.device] | None) -> None:
     """
     for device in devices or ():
         if device.type in _WITHOUT_BACKEND:
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}: needs accelerator='cpu' or 'gpu' (CUDA), not {device.type!r}; torch.distributed cannot send from "
                 f"{device.type.upper()}, so use Trainer(accelerator='cpu')"
             )

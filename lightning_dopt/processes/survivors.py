@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt.comm import ProcessGroupWorld, SyncError, plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
 LABEL = "lightning"
@@ -52,7 +53,9 @@ class Survivors:
         """
         name = "mean" if operation is None else str(operation).lower().rpartition(".")[2]
         if name not in OPERATIONS:
-            raise ValueError(f"reduce(reduce_op={operation!r}): with on_lost_peer='continue' use mean, sum, max or min")
+            raise RefusalError(
+                f"reduce(reduce_op={operation!r}): with on_lost_peer='continue' use mean, sum, max or min"
+            )
         rows = self.all_gather(tensor)
         rows = rows if rows.is_floating_point() or name != "mean" else rows.double()
         return tensor.copy_(getattr(rows, OPERATIONS[name])(0))

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from lightning_dopt_command import Refusal, as_refusal
+
 from .stores import EXTRA, NoCreateError, RefusedError, Store
 
 T = TypeVar("T")
@@ -27,7 +29,7 @@ _LARGE = 1 << 18  # bytes above which a thread hashes or encrypts an object, so 
 _NONCE = 12  # bytes; the cipher's standard size
 
 
-class DamagedError(OSError):
+class DamagedError(OSError, Refusal):
     """An object is not what a site of this run has written under its key."""
 
 
@@ -263,8 +265,10 @@ class Client:
                 return found
             await asyncio.sleep(pause := min(0.2 + slept / 2, 10.0))
             slept += pause
-        raise TimeoutError(
-            f"{self.store.url}: {key} was written, but cannot be read; is the store full? NFS needs lookupcache=positive"
+        raise as_refusal(
+            TimeoutError(
+                f"{self.store.url}: {key} was written, but cannot be read; is the store full? NFS needs lookupcache=positive"
+            )
         )
 
     async def read(self, key: str) -> bytes | None:
@@ -299,7 +303,7 @@ class Client:
         async def look() -> None:
             self.traffic.reads += 1
             if await self.store.get(witness) is None:
-                raise OSError(f"404: not even {witness} is found")
+                raise as_refusal(OSError(f"404: not even {witness} is found"))
 
         await self._retried(key, look)
         return await self.read(key)
@@ -357,8 +361,8 @@ class Client:
                     failing = failing or Stopwatch(min(max(limit / 8, 0.01), 1.0))
                     waited, why = failing.seconds, str(error).removeprefix(f"{self.store.url}: ")
                     if waited >= limit and (self.gives_up or may_fail):
-                        raise TimeoutError(
-                            f"{self.store.url}: gave up on {key} after {waited:.0f} s ({why})"
+                        raise as_refusal(
+                            TimeoutError(f"{self.store.url}: gave up on {key} after {waited:.0f} s ({why})")
                         ) from error
                     if waited > 10.0:
                         self._warn_now_and_then(

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
+from lightning_dopt_command import as_refusal
+
 from . import anchors, closing, fitting, log, stopping
 from .client import Busy, DamagedError, each, now
 from .closing import Quorum, Timing
@@ -310,8 +312,10 @@ class Closer:
         wait = Reminder(client.warn)
         while (parent := await read_record(client, self.parent.step, expected=True)) is None:
             if slept > client.timeout:
-                raise TimeoutError(
-                    f"{client.store.url}: {at('rounds', self.parent.step)} is gone; restore it, and start again"
+                raise as_refusal(
+                    TimeoutError(
+                        f"{client.store.url}: {at('rounds', self.parent.step)} is gone; restore it, and start again"
+                    )
                 )
             wait.remind(f"{at('rounds', self.parent.step)}, which is not found")
             await asyncio.sleep(pause := min(0.2 + slept / 2, 10.0))

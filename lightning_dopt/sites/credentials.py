@@ -10,6 +10,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from lightning_dopt_command import RefusalError
+
 OPTIONS_HELP = 'for a bucket, as in SiteStrategy: JSON such as {"endpoint": "https://host", "profile": "lab"}'
 _TTL = timedelta(minutes=6)
 """obstore asks again five minutes before keys expire, so each minute. boto3 knows when they must be refreshed."""
@@ -39,7 +41,7 @@ def parse_options(text: str | None) -> dict[str, Any]:
     except ValueError:
         options = None
     if not isinstance(options, dict):
-        raise ValueError("""--store_options: must be a JSON object, such as '{"profile": "lab"}'""")
+        raise RefusalError("""--store_options: must be a JSON object, such as '{"profile": "lab"}'""")
     return options
 
 
@@ -65,7 +67,7 @@ def settings(url: str, options: Mapping[str, Any]) -> Settings:
     if prefix == "AWS_" and provider is None and (profile or not any(name.startswith(_KEYS) for name in given)):
         _add_profile(url, made, profile, given)
     elif profile is not None:
-        raise ValueError(f"{url}: profile={profile!r} needs s3://, and no credential_provider")
+        raise RefusalError(f"{url}: profile={profile!r} needs s3://, and no credential_provider")
     endpoints = [value for name, value in (given | made.config).items() if name in _ENDPOINTS]
     client.setdefault("allow_http", any(str(value).startswith("http://") for value in endpoints))
     return made
@@ -84,7 +86,7 @@ def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[s
     named = profile or given.get("profile")
     if not (named or keys or config):
         if given.get("ec2_metadata_disabled", "").lower() == "true":
-            raise ValueError(
+            raise RefusalError(
                 f"{url}: there are no keys; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
             )
         return
@@ -102,7 +104,7 @@ def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[s
         fetch()  # fails now, with the name of the profile
         stored = core.get_scoped_config()
     except Exception as error:  # botocore has many kinds, such as for an expired SSO session
-        raise ValueError(f"{url}: the AWS profile {named or 'default'!r} gives no keys: {error}") from error
+        raise RefusalError(f"{url}: the AWS profile {named or 'default'!r} gives no keys: {error}") from error
     made.provider, made.from_profile = fetch.__call__, True  # without its region, which would override the user's
     if "region" in stored and given.keys().isdisjoint(("region", "default_region")):
         made.config["region"] = stored["region"]

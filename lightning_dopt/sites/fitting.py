@@ -1,7 +1,8 @@
 """Rounds that fit the link: the closer of a round chooses the setting of the next. No communication.
 
-The choice is that of fixed ranks, by :class:`~lightning_dopt.sync.ladder.Ladder`, from the times in the offers. A slow site does not
-lengthen the rounds, which would cost more than it adds; it makes its offers ahead instead. But while a site is behind the run,
+The choice is that of fixed ranks, by :class:`~lightning_dopt.sync.ladder.Ladder`, from the times in the offers.
+A slow site does not lengthen the rounds, which would cost more than it adds; it makes its offers ahead instead.
+But while a site is behind the run,
 turns grow with the time that this has lasted, so that it can catch up although nobody waits for it.
 """
 

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from itertools import count
 
+from lightning_dopt_command import as_refusal
+
 from . import anchors, pretrained, snapshots, trees
 from .anchors import Anchor
 from .client import DamagedError
@@ -159,9 +161,11 @@ class History:
                 passes = passes + 1 if len(behind) >= max(nearest, 2) else 0
                 nearest = min(nearest, len(behind))
                 if passes >= PASSES:
-                    raise TimeoutError(
-                        f"{self.client.store.url}: this site cannot catch up, it stays {len(behind)} rounds behind; it needs a "
-                        "faster link, or a run with longer rounds or smaller messages"
+                    raise as_refusal(
+                        TimeoutError(
+                            f"{self.client.store.url}: this site cannot catch up, it stays {len(behind)} rounds behind; it needs a "
+                            "faster link, or a run with longer rounds or smaller messages"
+                        )
                     )
             await self._replay(record, [step for step in behind if step > record.step])
 
@@ -205,7 +209,7 @@ class History:
 
     async def _pause(self, wait: Reminder, what: str, problem: DamagedError) -> None:
         if wait.slept >= self.client.timeout:
-            raise TimeoutError(f"gave up on {what} after {wait.slept:.0f} s: {problem}") from problem
+            raise as_refusal(TimeoutError(f"gave up on {what} after {wait.slept:.0f} s: {problem}")) from problem
         wait.remind(f"{what}: {problem}")
         await asyncio.sleep(pause := min(max(wait.slept / 4, 0.05), 5.0))
         wait.slept += pause

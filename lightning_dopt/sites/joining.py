@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from lightning_dopt._earlier.defaults import as_begun
 from lightning_dopt._utils.identity import difference, identity
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 from .client import Client, now
@@ -141,12 +142,14 @@ async def enter(
             break
     else:
         place = difference(run["plan"], plan, "plan")
-        raise ValueError(
+        raise RefusalError(
             f"{store.url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}"
         )
     for option in ("shares", "closer"):
         if run[option] != own[option]:
-            raise ValueError(f"{OWNER}({option}={own[option]!r}): the run at {store.url} has {option}={run[option]!r}")
+            raise RefusalError(
+                f"{OWNER}({option}={own[option]!r}): the run at {store.url} has {option}={run[option]!r}"
+            )
     client.establish(RUN)
     entry.number = await _claim_number(client, options)
     if options.shares is not None and entry.number >= options.shares:
@@ -186,17 +189,17 @@ def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) 
     for name in {**run["shapes"], **own["shapes"]}:
         theirs, mine = (side["shapes"].get(name, "not trained") for side in (run, own))
         if theirs != mine:
-            raise ValueError(f"{url}: the run has another model: {name!r} is {theirs} there and {mine} here")
+            raise RefusalError(f"{url}: the run has another model: {name!r} is {theirs} there and {mine} here")
     theirs, mine = run.get("digests", {}), own.get("digests", {})
     other = [name for name in {**theirs, **mine} if theirs.get(name) != mine.get(name)] if "digests" in run else []
     if other or ("digests" not in run and run["frozen"] != own["frozen"]):
         which = f", such as {other[0]!r}" if other else ""
-        raise ValueError(
+        raise RefusalError(
             f"{url}: the run has other frozen weights{which}, which sites do not exchange; load the same ones, or use the same "
             "seed"
         )
     if any(run[part] != own[part] for part in ("dtype", "fragments", "pieces")):
-        raise ValueError(
+        raise RefusalError(
             f"{url}: the run's messages have another layout ({run['dtype']} there, {own['dtype']} here); use the same precision, "
             "order of parameters and release"
         )
@@ -206,7 +209,7 @@ def _compare_facts(client: Client, run: Mapping[str, Any], own: Mapping[str, Any
     for name in own:
         if name in run and run[name] != own[name]:
             theirs, mine = _excerpts(*(json.dumps(side[name], sort_keys=True) for side in (run, own)))
-            raise ValueError(
+            raise RefusalError(
                 f"{client.store.url}: all sites must agree in {name!r}, which is {theirs} in the run and {mine} here; take the "
                 "run's, or another address"
             )
@@ -232,7 +235,7 @@ async def _probe(client: Client, token: str) -> None:
         works = False
     await client.delete([key])
     if not works:
-        raise ValueError(
+        raise RefusalError(
             f"{client.store.url} cannot create an object only if it is absent, so sites cannot agree on rounds; let one decide: "
             f"{OWNER}(closer=NAME) at all sites"
         )
@@ -242,7 +245,7 @@ async def _refuse_foreign_files(client: Client) -> None:
     """Refuse a store with foreign files: old objects are deleted by name, and foreign records would be taken for this run's."""
     for folder in ("rounds", "snapshots", "parts", "means", "offers", "data"):
         if await client.names(folder) and await client.read_whole(RUN) is None:
-            raise ValueError(f"{client.store.url} has files in {folder}/, but no run; take an empty folder or path")
+            raise RefusalError(f"{client.store.url} has files in {folder}/, but no run; take an empty folder or path")
 
 
 async def _claim_number(client: Client, options: Options) -> int:

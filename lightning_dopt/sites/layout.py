@@ -19,6 +19,7 @@ from lightning_dopt.compress import Identity, Int8
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, middle
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
@@ -49,18 +50,18 @@ def check_plan(plan: Plan) -> None:
     """
     check_elastic(plan, OWNER, robust=True, back_to_back=True)
     if plan.state_dtype != "float32":
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: sites keep this state on the host; use 'float32'"
         )
     for sync in plan:
         parts = as_compressor(sync.codec)[0].parts([(1024, 1024), (1024,)])
         if any(codec.sums_per_message > 1 for codec, _ in parts):
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(plan=...): Sync(codec={sync.codec!r}) needs several sums over all sites for one message, which a store "
                 "cannot form; use Int8(), Int4() or TopK(...)"
             )
         if sync.apply.order != "atc":
-            raise ValueError(f"{OWNER}(plan=...): Sync(apply={sync.apply!r}): rounds follow a step; use order='atc'")
+            raise RefusalError(f"{OWNER}(plan=...): Sync(apply={sync.apply!r}): rounds follow a step; use order='atc'")
 
 
 @dataclass(frozen=True)
@@ -440,10 +441,10 @@ def _check_partition(sizes: Mapping[str, int], chosen: Sequence[Sequence[str]]) 
     for name in (name for names in chosen for name in names):
         counts[name] += 1
     if not counts:
-        raise ValueError(f"{OWNER}: the module has no trainable parameters")
+        raise RefusalError(f"{OWNER}: the module has no trainable parameters")
     for name, count in counts.items():
         if count != 1:
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(plan=...): the parameter {name!r} is in {count} syncs, but the run has one anchor for each; select "
                 "it once, or freeze it"
             )

@@ -39,6 +39,8 @@ from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property, lru_cache
 from typing import Any
 
+from lightning_dopt_command import RefusalError
+
 from .client import Checksum, Client, DamagedError, Seal
 
 FORMAT = 2
@@ -329,18 +331,18 @@ async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
         return None
     run = json.loads(content)
     if run["format"] not in range(1, FORMAT + 1):
-        raise ValueError(
+        raise RefusalError(
             f"{url}: the run has format {run['format']}, this release reads up to {FORMAT}; update lightning_dopt"
         )
     if "sealed" not in run:
         if secret is not None:
-            raise ValueError(f"{url}: {SECRET} is set, but the run is not sealed; unset it, or start a new run")
+            raise RefusalError(f"{url}: {SECRET} is set, but the run is not sealed; unset it, or start a new run")
         return dict(run["manifest"], format=run["format"])
     if secret is None:
-        raise ValueError(f"{url}: the run is sealed; set {SECRET} to its secret")
+        raise RefusalError(f"{url}: the run is sealed; set {SECRET} to its secret")
     seal = Seal(secret, bytes.fromhex(run["salt"]))
     manifest = seal.unwrap(RUN, base64.b64decode(run["sealed"]))
     if manifest is None:
-        raise ValueError(f"{url}: {SECRET} is not the secret of this run")
+        raise RefusalError(f"{url}: {SECRET} is not the secret of this run")
     client.envelope = seal
     return dict(json.loads(manifest), format=run["format"])

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Sync
 
 from . import pretrained, snapshots
@@ -97,7 +98,7 @@ async def model_in(
     client.say = lambda line: print(line, file=sys.stderr)
     content, constants = await client.read_whole(MODEL), await snapshots.read_constants(client)
     if content is None or constants is None:
-        raise ValueError(f"{url}: no site has stored the model yet; let one start")
+        raise RefusalError(f"{url}: no site has stored the model yet; let one start")
     model = json.loads(content)
     lookup = _lookup(constants.get("models", []), start)
     layout = _layout(run, model)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
+from lightning_dopt.errors import RefusalError
 
 from .log import NAME, SECRET
 
@@ -38,9 +39,9 @@ class Options:
     def __post_init__(self) -> None:
         for option, value in {"name": self.name, "closer": "a" if self.closer is None else self.closer}.items():
             if not isinstance(value, str) or not NAME.fullmatch(value):
-                raise ValueError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")
+                raise RefusalError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")
         if self.secret == "":
-            raise ValueError(
+            raise RefusalError(
                 f"{SECRET} is empty: set it to the secret of the run, or unset it for a run that is not sealed"
             )
         check_int(OWNER, "min_sites", self.min_sites, 1)
@@ -52,9 +53,9 @@ class Options:
         check_choice(OWNER, "averaging", self.averaging, get_args(Averaging))
         check_flag(OWNER, "pace", self.pace)
         if self.closer is not None and self.averaging == "pieces":
-            raise ValueError(f"{OWNER}(closer={self.closer!r}, averaging='pieces'): sites race for pieces; use 'all'")
+            raise RefusalError(f"{OWNER}(closer={self.closer!r}, averaging='pieces'): sites race for pieces; use 'all'")
         if self.closer is not None and self.shares is not None and not self.name.isdecimal():
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(closer={self.closer!r}, shares={self.shares}, name={self.name!r}): sites cannot claim shares on such a "
                 f"store; name them '0' to '{self.shares - 1}'"
             )

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from lightning_dopt_command import RefusalError
+
 from .host.invitation import PREFIX, Invitation
 from .stores import Store, check_url, open_store
 
@@ -65,7 +67,7 @@ class Machine:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (ValueError, TypeError):
-            raise ValueError(f"{folder / MACHINE} is damaged; delete it") from None
+            raise RefusalError(f"{folder / MACHINE} is damaged; delete it") from None
 
     def to_text(self) -> str:
         """Return the content of its file, which only the owner may read."""

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt_command import RefusalError
+
 Lookup = Callable[[str], Tensor | None]
 """Gives the pretrained value of a parameter by its name in the module, if there is one. It may load a model first."""
 
@@ -43,7 +45,7 @@ def resolve(name: str, stored: Sequence[str], lookups: Iterable[Lookup]) -> Tens
 
 
 def _lacking(problem: str) -> ValueError:
-    return ValueError(
+    return RefusalError(
         f"the run began with pretrained weights, which its store does not hold, and {problem} here; load the same model, "
         "or give `dopt export` the run's --config"
     )

@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import IO, Any
 
+from lightning_dopt_command import as_refusal
+
 from . import trees
 from .anchors import IN_MEMORY, Anchor
 from .client import Client, DamagedError, each
@@ -88,8 +90,10 @@ async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[B
         slept = 0.0
         while unsound := await client.unsound(folder, lengths):
             if slept > client.timeout:
-                raise TimeoutError(
-                    f"{client.store.url}: gave up on {unsound[0]}: the store does not keep it; is it full?"
+                raise as_refusal(
+                    TimeoutError(
+                        f"{client.store.url}: gave up on {unsound[0]}: the store does not keep it; is it full?"
+                    )
                 )
             await each(write, unsound, UPLOADS)
             await asyncio.sleep(pause := min(0.2 + slept, 60.0))

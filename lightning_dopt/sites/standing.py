@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lightning_dopt_command import RefusalError
+
 from . import log
 from .log import Offer, Record
 from .options import OWNER
@@ -85,7 +87,7 @@ class Standing:
         for step in [step for step in self._open if step <= result.round.earlier]:
             self._close(step, False, True)
         if self._twins >= 2:
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(name={first.name!r}): another running site has this name, and so the same data; give each its own name"
             )
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
+from lightning_dopt_command import RefusalError
+
 from . import joining, log, own_copy, stopping
 from .alone import Alone, Apart
 from .closer import Member
@@ -33,7 +35,7 @@ async def copy_to_host(entry: Entry, description: dict[str, Any]) -> Saved | Non
     try:
         joining.check_model(saved.client, saved.model, description)
     except ValueError as error:
-        raise ValueError(f"{error}; to host a new run, take another folder with --dir") from None
+        raise RefusalError(f"{error}; to host a new run, take another folder with --dir") from None
     entry.client.say(
         f"hosts the run that it had joined, from its own copy of step {saved.record.step}; a new run needs another --dir"
     )
@@ -95,7 +97,7 @@ async def continue_in_run(history: History, live: Live, step: int, own: Mapping[
         ValueError: the checkpoint is ahead of the run.
     """
     if step > history.round.following:
-        raise ValueError(
+        raise RefusalError(
             f"{history.client.store.url}: the checkpoint is of step {step}, but the run is at step {history.head.reached}; "
             "leave the checkpoint out, or start a new run from it at another address"
         )

@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from lightning_dopt_command import RefusalError
+
 from . import stopping
 from .client import Client, DamagedError, each
 from .log import FOUNDER, MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
@@ -29,7 +31,7 @@ RUN_HELP = (
 )
 
 
-class NoRunError(ValueError):
+class NoRunError(RefusalError):
     """There is no run at an address."""
 
 

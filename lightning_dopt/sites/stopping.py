@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 
+from lightning_dopt_command import as_refusal
+
 from .client import Client, DamagedError
 from .log import STOP
 
@@ -33,5 +35,5 @@ async def undo(client: Client) -> str:
     names = await client.names(STOP)
     await client.delete([f"{STOP}/{name}" for name in names])
     if await is_requested(client):
-        raise OSError(f"{client.store.url}: {STOP}/ cannot be deleted; check the rights of these keys")
+        raise as_refusal(OSError(f"{client.store.url}: {STOP}/ cannot be deleted; check the rights of these keys"))
     return f"{client.store.url}: " + ("the run continues when its sites start" if names else "the run is not stopped")

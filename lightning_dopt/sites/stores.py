@@ -15,6 +15,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from lightning_dopt_command import Refusal, RefusalError, as_refusal
+
 from .credentials import settings
 from .host import invitation
 
@@ -29,7 +31,7 @@ _DENIED = re.compile(r"AccessDenied|ExpiredToken|InvalidToken|TokenRefreshRequir
 """Codes of wrong keys that come with another status than 401 or 403."""
 
 
-class RefusedError(OSError):
+class RefusedError(OSError, Refusal):
     """The store refuses a request. At a site's start this means a wrong address or wrong keys, later a passing fault."""
 
 
@@ -100,7 +102,7 @@ def check_url(url: object, owner: str) -> str:
     text = os.fspath(url) if isinstance(url, str | os.PathLike) else ""
     scheme, found, rest = text.partition("://")
     if not text or (found and (scheme not in (*SCHEMES, invitation.SCHEME, "file") or not rest.strip("/"))):
-        raise ValueError(f"{owner}(url={url!r}): must be a folder, or s3://, gs:// or az:// with a bucket and a path")
+        raise RefusalError(f"{owner}(url={url!r}): must be a folder, or s3://, gs:// or az:// with a bucket and a path")
     return text
 
 
@@ -122,7 +124,7 @@ def _open_host(url: str) -> Store:
 
     word = os.environ.get(invitation.VARIABLE)
     if not word:
-        raise ValueError(f"{url}: a host needs its invitation; start with `dopt join`, or set {invitation.VARIABLE}")
+        raise RefusalError(f"{url}: a host needs its invitation; start with `dopt join`, or set {invitation.VARIABLE}")
     address = url.partition("://")[2].rstrip("/")
     return HostStore(invitation.Invitation.parse(word).at(address), os.environ.get("DOPT_SITE", ""))
 
@@ -182,7 +184,7 @@ class FolderStore(Store):
 
     def _require_mount(self) -> None:
         if self.witness is not None and not (self.root / self.witness).exists():
-            raise OSError(f"{self.witness} is missing; is the folder mounted?")
+            raise as_refusal(OSError(f"{self.witness} is missing; is the folder mounted?"))
 
     def _make_folders(self, folder: Path) -> None:
         try:
@@ -190,7 +192,7 @@ class FolderStore(Store):
         except FileExistsError as error:
             if os.path.isfile(error.filename) or os.path.islink(error.filename):
                 raise
-            raise OSError(f"another site has just removed {error.filename}") from error
+            raise as_refusal(OSError(f"another site has just removed {error.filename}")) from error
 
     def _link(self, aside: Path, path: Path) -> bool:
         try:
@@ -291,7 +293,7 @@ class BucketStore(Store):
         except BaseException as error:
             if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # of Rust
                 raise
-            raise ValueError(f"{self.url}, with the options {sorted(self._options)}: {_line(error)}") from error
+            raise RefusalError(f"{self.url}, with the options {sorted(self._options)}: {_line(error)}") from error
 
     async def put(self, key: str, data: bytes) -> None:
         """See :class:`Store`."""
@@ -350,7 +352,9 @@ class BucketStore(Store):
             upload.cancel()
         if not done:
             self._upload_seconds[size] = 2 * seconds
-            raise OSError(f"the upload of {key} has no answer after {seconds:.0f} s; the next try gets twice the time")
+            raise as_refusal(
+                OSError(f"the upload of {key} has no answer after {seconds:.0f} s; the next try gets twice the time")
+            )
         upload.result()
         self._upload_seconds[size] = 4 * (time.monotonic() - began)  # the next may be twice as long, and share the link
 
@@ -364,7 +368,7 @@ class BucketStore(Store):
         except errors.BaseError as error:
             denied = isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError)
             if not (denied or _DENIED.search(str(error))):
-                raise OSError(_line(error)) from error
+                raise as_refusal(OSError(_line(error))) from error
             if self._from_profile and time.monotonic() - self._connected > 1.0:  # a tool may have written new keys
                 with contextlib.suppress(ValueError):
                     self._connect()

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import PACKAGE, StrategyRegistry
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
@@ -177,7 +178,7 @@ class _WrongPackage:
     """Raises an error if one of this package's names is used with the Lightning package that it is not based on."""
 
     def __init__(self, **_: Any) -> None:
-        raise ValueError(
+        raise RefusalError(
             f"lightning_dopt builds on {PACKAGE!r}, and this Trainer is of the other Lightning package: import lightning_dopt "
             "after the one that you use, or set DOPT_LIGHTNING=lightning or DOPT_LIGHTNING=pytorch_lightning"
         )

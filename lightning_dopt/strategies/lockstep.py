@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy, SingleDeviceStrategy, Trainer
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -18,7 +19,7 @@ def check_one_loss(owner: str, trainer: Trainer, refused: tuple[type, ...] = ())
     strategy = trainer.strategy
     whole = isinstance(strategy, DDPStrategy) or trainer.world_size == 1
     if not whole or getattr(strategy, "divides_loss", False) or isinstance(strategy, refused):
-        raise ValueError(f"{owner}: needs one loss and the whole model on each rank, not {type(strategy).__name__}")
+        raise RefusalError(f"{owner}: needs one loss and the whole model on each rank, not {type(strategy).__name__}")
 
 
 def check_lockstep(owner: str, trainer: Trainer) -> None:
@@ -35,9 +36,9 @@ def check_lockstep(owner: str, trainer: Trainer) -> None:
         and not isinstance(strategy, SequenceParallelStrategy | SiteStrategy)
     )
     if not (plain or replicas):
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: changes whole models on all ranks at once, which this {type(strategy).__name__} does not allow; use 'ddp' "
             "or a ReplicaStrategy that waits for all ranks"
         )
     if any(getattr(callback, "is_private", False) for callback in trainer.callbacks):  # type: ignore[attr-defined]
-        raise ValueError(f"{owner}: reads gradients without clipping and noise; remove it or DifferentialPrivacy")
+        raise RefusalError(f"{owner}: reads gradients without clipping and noise; remove it or DifferentialPrivacy")

@@ -8,6 +8,7 @@ from typing import Any, Literal
 from lightning_dopt import plans
 from lightning_dopt.comm import ProcessGroupWorld, groups
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan
@@ -63,7 +64,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         if not hosted.is_launched():
             return None
         if cls is not SlowLinkStrategy:
-            raise ValueError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
+            raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
         options.pop("within", _ABSENT)  # all devices of a machine are one site
         of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
         return SiteStrategy(plan=plans.slow_link(*args, **of_plan), **hosted.options_for_site(cls.__name__, options))

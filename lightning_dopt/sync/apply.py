@@ -10,6 +10,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 
 __all__ = ["Apply", "Blocking", "Delay", "Lerp", "Merge", "OneRound", "Rebase", "Replace"]
 
@@ -116,7 +117,7 @@ class Blocking(Apply):
         self.order = order
         self.merge = merge if merge is not None else (Rebase() if order == "awc" else Replace())
         if order == "awc" and not isinstance(self.merge, Rebase):
-            raise ValueError(f"Blocking(merge={merge!r}): order='awc' needs Rebase(), leave merge out")
+            raise RefusalError(f"Blocking(merge={merge!r}): order='awc' needs Rebase(), leave merge out")
 
 
 class Delay(Apply):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import Correction
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import FromOptimizer
 from lightning_dopt.outer.stability import outer_bound, pairs_bound
 from lightning_dopt.sync.apply import Apply, Blocking
@@ -30,12 +31,12 @@ def check_storage(plan: Plan) -> None:
     rules = [sync.outer.as_sgd() for sync in plan if sync.outer is not None]
     narrows = any(m is not None and m.accumulates for m in memories) or any(sgd and sgd[1] for sgd in rules)
     if plan.state_dtype != "float32" and not narrows:
-        raise ValueError(
+        raise RefusalError(
             f"Plan(state_dtype={plan.state_dtype!r}): this plan has no ErrorFeedback and no outer SGD with momentum"
         )
     outers = [sync for sync in plan if sync.outer is not None] if plan.shard_outer else []
     if plan.shard_outer and not (outers and all(map(_divides, outers)) and not plan.corrections):
-        raise ValueError(
+        raise RefusalError(
             "Plan(shard_outer=True): needs sites with equal anchors, an elementwise outer optimizer and no corrections, as in "
             "diloco(within=8) or slow_link(within=8)"
         )
@@ -47,7 +48,7 @@ def check_last_round(plan: Plan) -> None:
     shared = all(sync.signal == "delta" and sync.topology.complete and not sync.when.at_end for sync in syncs)
     in_order = all(sync.apply.order == "atc" and not sync.apply.at_next_send for sync in syncs)
     if plan.last_round and not (syncs and shared and in_order and not plan.corrections):
-        raise ValueError(
+        raise RefusalError(
             "Plan(last_round=True): needs rounds that send changes to all ranks and no corrections, as in diloco or slow_link"
         )
 
@@ -60,7 +61,7 @@ def check_fit_link(plan: Plan) -> None:
     shared = all(sync.signal == "delta" and sync.topology.complete and is_plain(sync.combine) for sync in syncs)
     in_turns = all(isinstance(sync.what, Fragment) and sync.apply.delay and sync.codec == codec_of(4) for sync in syncs)
     if not (len(syncs) == 2 and shared and in_turns and not plan.corrections):
-        raise ValueError(
+        raise RefusalError(
             "Plan(fit_link=True): needs two delayed fragments of changes with the codec of slow_link(), and no corrections"
         )
 
@@ -78,28 +79,30 @@ def check_sync(sync: Sync) -> None:
     if slot == "gradients":
         _check_gradients(sync)
     if slot != "parameters" and sync.outer is not None:
-        raise ValueError(f"Sync(what={sync.what!r}, outer={sync.outer!r}): only parameters have an anchor")
+        raise RefusalError(f"Sync(what={sync.what!r}, outer={sync.outer!r}): only parameters have an anchor")
     if slot != "parameters" and sync.signal == "delta":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, signal='delta'): only parameters have an anchor, use signal='value'"
         )
     if sync.isotropic and sync.signal != "delta":
-        raise ValueError("Sync(isotropic=True, signal='value'): levels changes of parameters only, use signal='delta'")
+        raise RefusalError(
+            "Sync(isotropic=True, signal='value'): levels changes of parameters only, use signal='delta'"
+        )
     if slot == "tracker" and sync.apply != Blocking():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what='tracker', apply={sync.apply!r}): the tracker is needed in the same step, use Blocking()"
         )
     if slot == "reference" and not (sync.codec.exact and sync.apply == Blocking() and not sync.when.at_end):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what='reference', when={sync.when!r}, codec={sync.codec!r}, apply={sync.apply!r}): it is needed exactly and at "
             "once, use Identity() and Blocking()"
         )
     if slot in ("buffers", "optimizer") and not sync.codec.exact:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, codec={sync.codec!r}): states are sent uncompressed, use Identity()"
         )
     if sync.codec.codes_values and sync.signal != "value":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(signal='delta', codec={sync.codec!r}): {type(sync.codec).__name__} encodes values, use signal='value'"
         )
     if (
@@ -108,12 +111,12 @@ def check_sync(sync: Sync) -> None:
         and not sync.codec.exact
         and not sync.codec.codes_values
     ):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(signal='value', codec={sync.codec!r}): compressing the weights themselves does not converge; use "
             f"codec=Difference({compressor!r}), or signal='delta' over Complete()"
         )
     if sync.codec.lr_inside and slot != "gradients":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, codec={sync.codec!r}): changes of parameters already include the learning rate, use "
             "lr_inside=False"
         )
@@ -131,7 +134,7 @@ def check_outers(syncs: Sequence[Sync]) -> None:
         for first in moving[:k]:
             same = first.what == later.what or Parameters() in (first.what, later.what)
             if same and not (_over(first.when, later.when) or _over(later.when, first.when)):
-                raise ValueError(
+                raise RefusalError(
                     f"Plan: two outer optimizers, {first.outer!r} and {later.outer!r}, update the same parameters in the same "
                     "steps; let one end before the other begins, with Until(...) and After(...)"
                 )
@@ -141,10 +144,10 @@ def check_directing(syncs: Sequence[Sync], correction: Correction) -> None:
     """Refuse plans without the gradients that a correction turns into steps, and momentum on top of its own."""
     name = type(correction).__name__
     if not any(sync.what.slot == "gradients" for sync in syncs):
-        raise ValueError(f"{name}: turns synchronized gradients into steps, so the plan needs Sync(what='gradients')")
+        raise RefusalError(f"{name}: turns synchronized gradients into steps, so the plan needs Sync(what='gradients')")
     outer = next((sync.outer for sync in syncs if sync.outer is not None), None)
     if outer is not None:
-        raise ValueError(f"Sync(outer={outer!r}): {name} has momentum of its own; use no outer optimizer")
+        raise RefusalError(f"Sync(outer={outer!r}): {name} has momentum of its own; use no outer optimizer")
 
 
 def _over(first: When, later: When) -> bool:
@@ -154,34 +157,34 @@ def _over(first: When, later: When) -> bool:
 
 def _check_gradients(sync: Sync) -> None:
     if sync.apply != Blocking():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what='gradients', apply={sync.apply!r}): gradients are needed before the step, use Blocking()"
         )
     if sync.when != Every(1):
-        raise ValueError(f"Sync(what='gradients', when={sync.when!r}): replicas would drift apart, use Every(1)")
+        raise RefusalError(f"Sync(what='gradients', when={sync.when!r}): replicas would drift apart, use Every(1)")
 
 
 def _check_transport(sync: Sync) -> None:
     if sync.transport == "all_reduce" and not sums(sync.codec, sync.combine):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={sync.codec!r}, combine={sync.combine!r}, transport='all_reduce'): only linear messages can be "
             "summed; use 'all_gather' or 'two_phase'"
         )
     if sync.transport == "two_phase" and not may_relay(sync.codec):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={sync.codec!r}, transport='two_phase'): this memory does not support a second phase; use "
             "ErrorFeedback, EF21, EControl or DGC, or 'all_gather'"
         )
     if sync.transport == "two_phase" and as_compressor(sync.codec)[0].budgeted:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={sync.codec!r}, transport='two_phase'): chunks would change with the budget, use 'auto'"
         )
     if sync.transport != "auto" and as_compressor(sync.codec)[0].codecs:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={sync.codec!r}, transport={sync.transport!r}): each phase has its own transport, use 'auto'"
         )
     if sync.transport != "auto" and not is_plain(sync.combine):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(combine={sync.combine!r}, transport={sync.transport!r}): this rule has its own communication, use 'auto'"
         )
 
@@ -189,34 +192,34 @@ def _check_transport(sync: Sync) -> None:
 def _check_apply(sync: Sync) -> None:
     delay, period = sync.apply.delay, sync.when.period
     if delay and (period is None or delay >= period):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(when={sync.when!r}, apply={sync.apply!r}): the delay must be shorter than the period of an Every"
         )
     if sync.apply.at_next_send and sync.signal != "delta":
-        raise ValueError(f"Sync(signal='value', apply={sync.apply!r}): OneRound needs deltas, use signal='delta'")
+        raise RefusalError(f"Sync(signal='value', apply={sync.apply!r}): OneRound needs deltas, use signal='delta'")
     if sync.when.measured and (sync.what.slot != "parameters" or sync.apply != Blocking()):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, when={sync.when!r}, apply={sync.apply!r}): the schedule measures parameters after the "
             "step; use what='parameters' and apply=Blocking()"
         )
     if sync.when.in_rounds and sync.what.slot not in ("parameters", "optimizer", "buffers"):
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, when={sync.when!r}): rounds of variable length support only parameters and states"
         )
     if sync.when.at_end and sync.apply != Blocking():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(when={sync.when!r}, apply={sync.apply!r}): there is no step after the last one, use Blocking()"
         )
     if sync.what.slot in ("buffers", "optimizer") and sync.apply != Blocking():
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, apply={sync.apply!r}): states are needed in the same step, use Blocking()"
         )
     if sync.apply.order != "atc" and sync.what.slot != "parameters":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(what={sync.what!r}, apply={sync.apply!r}): only parameters support an order, use Blocking()"
         )
     if as_compressor(sync.codec)[0].layerwise and sync.apply.needs_own:
-        raise ValueError(f"Sync(codec={sync.codec!r}, apply={sync.apply!r}): this codec needs OneRound(inflight=0)")
+        raise RefusalError(f"Sync(codec={sync.codec!r}, apply={sync.apply!r}): this codec needs OneRound(inflight=0)")
 
 
 def warn_of_loss(sync: Sync) -> None:
@@ -252,14 +255,14 @@ def check_partial(sync: Sync, where: str) -> None:
     """
     knows_partial = sync.codec.partial and sync.topology.partial
     if (sync.codec.needs_sum and not knows_partial) or sync.codec.codes_values:
-        raise ValueError(
+        raise RefusalError(
             f"Sync(codec={sync.codec!r}, {where}): needs the messages of all ranks, but only some take part in a round; "
             "use EF21(...), or ErrorFeedback(...), which keeps its residual"
         )
     if not sync.combine.partial:
-        raise ValueError(f"Sync(combine={sync.combine!r}, {where}): needs all ranks in each round, use Mixing()")
+        raise RefusalError(f"Sync(combine={sync.combine!r}, {where}): needs all ranks in each round, use Mixing()")
     if sync.apply.at_next_send or sync.apply.order != "atc":
-        raise ValueError(
+        raise RefusalError(
             f"Sync(apply={sync.apply!r}, {where}): needs a message of each rank, but only some take part in a round; "
             "use Blocking() or Delay(...)"
         )

@@ -7,6 +7,7 @@ from math import floor
 
 from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 
 __all__ = ["ROUNDING", "LocalSteps", "Turns"]
 
@@ -36,9 +37,9 @@ class LocalSteps(Part):
         self.dynamic = check_flag("LocalSteps", "dynamic", dynamic)
         self.speeds = speeds if speeds is None else [float(v) for v in speeds]
         if speeds is not None and not dynamic:
-            raise ValueError(f"LocalSteps(speeds={speeds!r}): has no effect without dynamic=True")
+            raise RefusalError(f"LocalSteps(speeds={speeds!r}): has no effect without dynamic=True")
         if self.speeds is not None and not (self.speeds and min(self.speeds) > 0.0):
-            raise ValueError(f"LocalSteps(speeds={speeds!r}): must be positive numbers, one per rank")
+            raise RefusalError(f"LocalSteps(speeds={speeds!r}): must be positive numbers, one per rank")
 
     def of(self, speed: float, fastest: float) -> int:
         """Return ``H_i`` of a rank with ``speed``, if the fastest rank has ``fastest``."""

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.part import Part
 from lightning_dopt._utils.random import uniform
+from lightning_dopt.errors import RefusalError
 
 __all__ = ["QSR", "After", "AtEnd", "Bernoulli", "ByBytes", "ByRank", "Drifted", "Either", "Every", "Until", "When"]
 
@@ -188,7 +189,7 @@ class ByBytes(When):
         self.n = check_int("ByBytes", "n", n, 1)
         self.least = check_int("ByBytes", "least", least, 1)
         if least > n:
-            raise ValueError(f"ByBytes(n={n}, least={least}): the shortest round cannot be longer than the first")
+            raise RefusalError(f"ByBytes(n={n}, least={least}): the shortest round cannot be longer than the first")
         self.rate = 1.0 / self.n  # of messages as they start
 
     def due(self, step: int) -> bool:
@@ -222,7 +223,7 @@ class ByRank(When):
         self.n = check_int("ByRank", "n", n, 1)
         self.least = check_int("ByRank", "least", least, 1)
         if least > n:
-            raise ValueError(f"ByRank(n={n}, least={least}): the shortest round cannot be longer than the first")
+            raise RefusalError(f"ByRank(n={n}, least={least}): the shortest round cannot be longer than the first")
         self.rate = 1.0 / self.n  # of the first rounds
 
     def due(self, step: int) -> bool:
@@ -286,9 +287,9 @@ _FOREVER = 1e9
 
 def _unmeasured(owner: str, when: When) -> When:
     if when.measured:
-        raise ValueError(f"{owner}(when={when!r}): must not measure; use it as Drifted(when=...)")
+        raise RefusalError(f"{owner}(when={when!r}): must not measure; use it as Drifted(when=...)")
     if when.in_rounds:
-        raise ValueError(f"{owner}(when={when!r}): must not have rounds of variable length")
+        raise RefusalError(f"{owner}(when={when!r}): must not have rounds of variable length")
     return when
 
 
@@ -354,7 +355,7 @@ class Either(When):
     def __init__(self, one: When, other: When) -> None:
         self.one, self.other = _unmeasured("Either", one), _unmeasured("Either", other)
         if one.at_end or other.at_end:
-            raise ValueError("Either(AtEnd()): AtEnd has no steps to combine; use a separate sync for it")
+            raise RefusalError("Either(AtEnd()): AtEnd has no steps to combine; use a separate sync for it")
         self.begins = min(one.begins, other.begins)
         self.ends = None if one.ends is None or other.ends is None else max(one.ends, other.ends)
 

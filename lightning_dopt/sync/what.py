@@ -8,6 +8,7 @@ from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 
 __all__ = [
     "Buffers",
@@ -77,7 +78,7 @@ class Parameters(What):
 
     def __init__(self, match: str = "*") -> None:
         if not isinstance(match, str) or not match:
-            raise ValueError(f"{type(self).__name__}(match={match!r}): must be a pattern such as '*' or 'head.*'")
+            raise RefusalError(f"{type(self).__name__}(match={match!r}): must be a pattern such as '*' or 'head.*'")
         self.match = match
 
     @property
@@ -124,9 +125,9 @@ class OptimizerState(What):
 
     def __init__(self, key: str, match: str = "*") -> None:
         if not isinstance(key, str) or not key:
-            raise ValueError(f"OptimizerState(key={key!r}): must name a state of the optimizer, such as 'exp_avg'")
+            raise RefusalError(f"OptimizerState(key={key!r}): must name a state of the optimizer, such as 'exp_avg'")
         if not isinstance(match, str) or not match:
-            raise ValueError(f"OptimizerState(match={match!r}): must be a pattern such as '*' or 'head.*'")
+            raise RefusalError(f"OptimizerState(match={match!r}): must be a pattern such as '*' or 'head.*'")
         self.key = key
         self.match = match
 
@@ -190,7 +191,7 @@ def what_of(value: What | str) -> What:
         "buffers": Buffers,
     }
     if value not in known:
-        raise ValueError(f"Sync(what={value!r}): must be one of {', '.join(map(repr, known))}, 'optimizer.<state>'")
+        raise RefusalError(f"Sync(what={value!r}): must be one of {', '.join(map(repr, known))}, 'optimizer.<state>'")
     return known[value]()
 
 
@@ -230,7 +231,7 @@ class Fragment(Parameters):
         self.of = check_int("Fragment", "of", of, 1)
         self.p = check_int("Fragment", "p", p, 0)
         if p >= of:
-            raise ValueError(f"Fragment(p={p}, of={of}): fragments are numbered from 0 to {of - 1}")
+            raise RefusalError(f"Fragment(p={p}, of={of}): fragments are numbered from 0 to {of - 1}")
         check_choice("Fragment", "pattern", pattern, ("strided", "sequential", "balanced"))
         self.pattern: Pattern = pattern
 
@@ -260,7 +261,7 @@ def fragments(sizes: Mapping[str, int], of: int, pattern: Pattern) -> list[set[s
         ValueError: fewer names than fragments.
     """
     if len(sizes) < of:
-        raise ValueError(f"Fragment(of={of}): there are only {len(sizes)} parameters for {of} fragments")
+        raise RefusalError(f"Fragment(of={of}): there are only {len(sizes)} parameters for {of} fragments")
     blocks, others = _blocks(sizes, of)
     weights = [sum(sizes[name] for name in block) for block in blocks]
     parts: list[set[str]] = [set() for _ in range(of)]

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Sequence
 from fractions import Fraction
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import Grid
 
 Rows = list[list[float]]
@@ -60,7 +61,7 @@ def links_in(grid: Grid) -> list[list[int]]:
     first = min(ranks[0], 1)
     missing = next((k for k, rank in enumerate(ranks, first) if rank != k), None)
     if missing is not None:
-        raise ValueError(f"as a list of edges it has rank {ranks[-1]}, but no edge of rank {missing}")
+        raise RefusalError(f"as a list of edges it has rank {ranks[-1]}, but no edge of rank {missing}")
     links: list[set[int]] = [set() for _ in ranks]
     for i, j in edges:
         if i != j:
@@ -71,7 +72,7 @@ def links_in(grid: Grid) -> list[list[int]]:
         j != i and j < len(rows) and i in rows[j] for i, row in enumerate(rows) for j in row
     )
     if lists_neighbors and rows != links and not grid.header:
-        raise ValueError(
+        raise RefusalError(
             "its rows may be edges, or the neighbors of each rank; write the header source,target above edges, "
             "or give neighbors to FromAdjacency"
         )
@@ -83,18 +84,20 @@ def _edges(grid: Grid) -> list[tuple[int, int]]:
     odd = next((k for k, row in enumerate(rows) if len(row) != width), None)
     if odd is not None:
         lengths = f"{grid.places[odd]} has {len(rows[odd])} numbers, {grid.places[0]} has {width}"
-        raise ValueError(f"must be a square matrix or a list of edges, but {lengths}")
+        raise RefusalError(f"must be a square matrix or a list of edges, but {lengths}")
     if grid.header[:1] == [""] and width > 2:  # the index of pandas
         rows, width = [row[1:] for row in rows], width - 1
     if width not in (2, 3):
-        raise ValueError(
+        raise RefusalError(
             f"must be a square matrix, or a list of edges with two ranks in each row, but has {len(rows)} rows of {width} numbers"
         )
     for place, row in zip(grid.places, rows, strict=True):
         if not all(rank >= 0 and rank.is_integer() for rank in row[:2]):
-            raise ValueError(f"is no square matrix, and no list of edges either: {place} does not begin with two ranks")
+            raise RefusalError(
+                f"is no square matrix, and no list of edges either: {place} does not begin with two ranks"
+            )
         if width == 3 and (row[2] != rows[0][2] or not row[2] > 0):
-            raise ValueError(
+            raise RefusalError(
                 f"is no square matrix, and in a list of edges all weigh the same, unlike in {place}; leave out the third "
                 "column, or write the mixing matrix"
             )

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.random import splitmix64
+from lightning_dopt.errors import RefusalError
 
 
 class GraphLike(Protocol):
@@ -36,7 +37,7 @@ def links_of(owner: str, graph: GraphLike) -> list[list[int]]:
     """
     nodes = list(graph.nodes)
     if not nodes:
-        raise ValueError(f"{owner}: the graph has no nodes; it needs one for each rank")
+        raise RefusalError(f"{owner}: the graph has no nodes; it needs one for each rank")
     if set(nodes) == set(range(len(nodes))):
         nodes = list(range(len(nodes)))
     place = {node: rank for rank, node in enumerate(nodes)}
@@ -53,7 +54,7 @@ def check_size(owner: str, size: int, n: int) -> None:
     """Raise ``ValueError`` unless ``n`` is the number of ranks in a given graph."""
     check_int(owner, "n", n, 1)
     if n != size:
-        raise ValueError(f"{owner}(n={n}): the graph has {size} ranks, so the world size must be {size}")
+        raise RefusalError(f"{owner}(n={n}): the graph has {size} ranks, so the world size must be {size}")
 
 
 def random_bits(*key: int) -> int:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.limits import GRAPH_RANKS
 
 
@@ -143,10 +144,13 @@ class Topology(Part, ABC):
         """Return the mixing matrix of round ``step``: float64, shape (n, n), row ``i`` for the messages that rank ``i`` receives.
 
         Raises:
-            ValueError: the topology does not support ``n`` ranks, or ``n`` is above :data:`lightning_dopt.files.limits.GRAPH_RANKS`.
+            ValueError: the topology does not support ``n`` ranks, or ``n`` is above
+                :data:`lightning_dopt.files.limits.GRAPH_RANKS`.
         """
         if isinstance(n, int) and n > GRAPH_RANKS:
-            raise ValueError(f"{type(self).__name__}.matrix(n={n}): a mixing matrix has at most {GRAPH_RANKS:,} ranks")
+            raise RefusalError(
+                f"{type(self).__name__}.matrix(n={n}): a mixing matrix has at most {GRAPH_RANKS:,} ranks"
+            )
         self.check(n)
         rows = [self.row(n, i, step) for i in range(n)]
         receivers = [i for i, row in enumerate(rows) for _ in row]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import GraphLike, check_size, links_of, stationary_weights, strongly_connected
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.weights import UndirectedGraph, WeightRule
@@ -40,26 +41,28 @@ class FromAdjacency(UndirectedGraph):
             ValueError: as the constructor, or the graph is directed or has no nodes.
         """
         if graph.is_directed():
-            raise ValueError("FromAdjacency: the graph is directed; use Directed.from_networkx")
+            raise RefusalError("FromAdjacency: the graph is directed; use Directed.from_networkx")
         return cls(links_of("FromAdjacency", graph), weights)
 
     def _check_links(self) -> None:
         n = len(self.links)
         if n == 0:
-            raise ValueError("FromAdjacency(links=[]): needs one list for each rank")
+            raise RefusalError("FromAdjacency(links=[]): needs one list for each rank")
         known = [Counter(row) for row in self.links]
         for i, row in enumerate(self.links):
             for j in row:
                 if isinstance(j, bool) or not isinstance(j, int) or not 0 <= j < n or j == i:
-                    raise ValueError(f"FromAdjacency: rank {i} is linked to {j!r}; must be another rank in 0..{n - 1}")
+                    raise RefusalError(
+                        f"FromAdjacency: rank {i} is linked to {j!r}; must be another rank in 0..{n - 1}"
+                    )
                 if known[i][j] > 1:
-                    raise ValueError(f"FromAdjacency: rank {i} lists rank {j} more than once")
+                    raise RefusalError(f"FromAdjacency: rank {i} lists rank {j} more than once")
                 if i not in known[j]:
-                    raise ValueError(
+                    raise RefusalError(
                         f"FromAdjacency: rank {i} lists rank {j} but {j} does not list {i}; list both ways"
                     )
         if not strongly_connected(self.links):
-            raise ValueError(f"FromAdjacency: the graph of {n} ranks is not connected; add links")
+            raise RefusalError(f"FromAdjacency: the graph of {n} ranks is not connected; add links")
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` unless ``n`` is the number of ranks in ``links``."""
@@ -95,19 +98,19 @@ class FromMatrix(Topology):
     def _check_entries(self) -> None:
         n = len(self.entries)
         if n == 0:
-            raise ValueError("FromMatrix(entries=[]): needs one row for each rank")
+            raise RefusalError("FromMatrix(entries=[]): needs one row for each rank")
         for i, row in enumerate(self.entries):
             if len(row) != n:
-                raise ValueError(f"FromMatrix: row {i} has {len(row)} entries; a matrix of {n} rows needs {n}")
+                raise RefusalError(f"FromMatrix: row {i} has {len(row)} entries; a matrix of {n} rows needs {n}")
             for j, value in enumerate(row):
                 if not 0 <= value < math.inf:
-                    raise ValueError(f"FromMatrix: entry ({i}, {j}) is {value:g}; weights must be finite, at least 0")
+                    raise RefusalError(f"FromMatrix: entry ({i}, {j}) is {value:g}; weights must be finite, at least 0")
             if abs(math.fsum(row) - 1) > _TOLERANCE:
-                raise ValueError(f"FromMatrix: row {i} sums to {math.fsum(row):g}; every row must sum to 1")
+                raise RefusalError(f"FromMatrix: row {i} sums to {math.fsum(row):g}; every row must sum to 1")
             if row[i] == 0:
-                raise ValueError(f"FromMatrix: entry ({i}, {i}) is 0; self-weights must be positive")
+                raise RefusalError(f"FromMatrix: entry ({i}, {i}) is 0; self-weights must be positive")
         if not strongly_connected([[j for j, value in enumerate(row) if value > 0] for row in self.entries]):
-            raise ValueError(f"FromMatrix: the graph of {n} ranks must be strongly connected; add links")
+            raise RefusalError(f"FromMatrix: the graph of {n} ranks must be strongly connected; add links")
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` unless ``n`` is the number of rows."""

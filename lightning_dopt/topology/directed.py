@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import GraphLike, check_size, links_of, stationary_weights, strongly_connected
 from lightning_dopt.topology.base import Topology
 
@@ -61,15 +62,15 @@ class Directed(Topology):
     def _check_links(self) -> None:
         n = len(self.links)
         if n == 0:
-            raise ValueError("Directed(links=[]): needs one list for each rank")
+            raise RefusalError("Directed(links=[]): needs one list for each rank")
         for i, row in enumerate(self.links):
             for j in row:
                 if isinstance(j, bool) or not isinstance(j, int) or not 0 <= j < n or j == i:
-                    raise ValueError(f"Directed: rank {i} sends to {j!r}; must be another rank in 0..{n - 1}")
+                    raise RefusalError(f"Directed: rank {i} sends to {j!r}; must be another rank in 0..{n - 1}")
                 if row.count(j) > 1:
-                    raise ValueError(f"Directed: rank {i} lists rank {j} more than once")
+                    raise RefusalError(f"Directed: rank {i} lists rank {j} more than once")
         if not strongly_connected(self.links):
-            raise ValueError(f"Directed: the graph of {n} ranks must be strongly connected; add links")
+            raise RefusalError(f"Directed: the graph of {n} ranks must be strongly connected; add links")
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` unless ``n`` is the number of ranks in ``links``."""

@@ -6,6 +6,7 @@ import math
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import log2_ceil, random_bits, uniform
 from lightning_dopt.topology.base import Topology
 
@@ -129,17 +130,17 @@ class CycleThrough(_Sends):
 
     def __init__(self, graph: Topology) -> None:
         if not isinstance(graph, Topology):
-            raise ValueError(f"CycleThrough(graph={graph!r}): must be a static topology such as Exponential()")
+            raise RefusalError(f"CycleThrough(graph={graph!r}): must be a static topology such as Exponential()")
         self.graph = graph
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` if the graph does not support ``n`` ranks, changes over time or has different degrees."""
         self.graph.check(n)
         if self.graph.period(n) != 1:
-            raise ValueError(f"CycleThrough(graph={self.graph!r}): the graph must be static")
+            raise RefusalError(f"CycleThrough(graph={self.graph!r}): the graph must be static")
         degrees = sorted({len(self.graph.receivers(n, rank)) for rank in range(n)})
         if len(degrees) > 1:
-            raise ValueError(
+            raise RefusalError(
                 f"CycleThrough(graph={self.graph!r}): out-degrees are between {degrees[0]} and {degrees[-1]} with "
                 f"{n} ranks; they must be equal, as on a ring or torus; MatchingsOf supports any undirected graph"
             )
@@ -176,7 +177,7 @@ class InnerOuter(_Sends):
     def __init__(self, local: int) -> None:
         self.local = check_int("InnerOuter", "local", local, 1)
         if local == 2:
-            raise ValueError(
+            raise RefusalError(
                 "InnerOuter(local=2): must be 1 or at least 3; with two ranks per machine use Hierarchical"
             )
 
@@ -184,7 +185,7 @@ class InnerOuter(_Sends):
         """Raise ``ValueError`` if ``local`` does not divide ``n``."""
         super().check(n)
         if n % self.local:
-            raise ValueError(f"InnerOuter(local={self.local}): must divide the world size {n}")
+            raise RefusalError(f"InnerOuter(local={self.local}): must divide the world size {n}")
 
     def period(self, n: int) -> int:
         """The number of rounds after which senders and distances repeat."""

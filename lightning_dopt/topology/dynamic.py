@@ -6,6 +6,7 @@ from abc import abstractmethod
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import log2_ceil, random_bits
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.static import check_power_of_two
@@ -179,7 +180,7 @@ class MatchingsOf(_Matching):
 
     def __init__(self, graph: UndirectedGraph, seed: int = 0) -> None:
         if not isinstance(graph, UndirectedGraph):
-            raise ValueError(f"MatchingsOf(graph={graph!r}): must be an undirected graph such as Torus()")
+            raise RefusalError(f"MatchingsOf(graph={graph!r}): must be an undirected graph such as Torus()")
         self.graph = graph
         self.seed = check_int("MatchingsOf", "seed", seed, 0)
 
@@ -199,7 +200,7 @@ class MatchingsOf(_Matching):
 def check_even(owner: str, n: int) -> None:
     """Raise ``ValueError`` if ``n`` is odd and not 1; ``owner`` is the class named in the message."""
     if n > 1 and n % 2:
-        raise ValueError(f"{owner}(n={n}): the world size must be even; RoundRobin() supports any")
+        raise RefusalError(f"{owner}(n={n}): the world size must be even; RoundRobin() supports any")
 
 
 @lru_cache(maxsize=256)

@@ -7,6 +7,7 @@ from collections import Counter
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import log2_ceil, uniform
 from lightning_dopt.topology.base import Topology
 
@@ -243,4 +244,4 @@ def _offsets(owner: str, peers: int, seed: int, n: int) -> Counter[int]:
         drawn = Counter(1 + uniform(n - 1, seed, attempt, k) for k in range(peers))
         if math.gcd(n, *drawn) == 1:
             return drawn
-    raise ValueError(f"{owner}(peers={peers}): no connected graph of {n} ranks in {_DRAWS} draws; use more peers")
+    raise RefusalError(f"{owner}(peers={peers}): no connected graph of {n} ranks in {_DRAWS} draws; use more peers")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import random_bits
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.node_weights import check_ranks, checked_shares
@@ -134,14 +135,14 @@ class Groups(Topology):
         self.members = [sorted(group) for group in members]
         ranks = [rank for group in self.members for rank in group]
         if not ranks or not all(self.members) or sorted(ranks) != list(range(len(ranks))):
-            raise ValueError(f"Groups(members={members!r}): must contain each rank, from 0 on, exactly once")
+            raise RefusalError(f"Groups(members={members!r}): must contain each rank, from 0 on, exactly once")
         self._of = {rank: group for group in self.members for rank in group}
         self.counts = None if counts is None else list(counts)
         self._shares = (
             [1.0 / len(ranks)] * len(ranks) if counts is None else checked_shares("Groups", None, self.counts)
         )
         if len(self._shares) != len(ranks):
-            raise ValueError(f"Groups(counts={counts!r}): must have one number for each of {len(ranks)} ranks")
+            raise RefusalError(f"Groups(counts={counts!r}): must have one number for each of {len(ranks)} ranks")
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` unless the groups have ``n`` ranks."""

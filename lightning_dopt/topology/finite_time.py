@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.lattice import check_dims, check_sides, sides
 
@@ -63,7 +64,7 @@ class HyperHypercube(_Rounds):
         """Raise ``ValueError`` if ``n`` has a prime factor above ``k + 1``."""
         super().check(n)
         if _factors(n, self.k + 1) is None:
-            raise ValueError(
+            raise RefusalError(
                 f"HyperHypercube(k={self.k}): {n} ranks have a prime factor above {self.k + 1}; use a larger k or "
                 "BaseGraph, which supports any world size"
             )

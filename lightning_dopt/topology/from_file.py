@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import FileError, Grid, read_grid, suffix
 from lightning_dopt.topology._file_layouts import links_in, matrix_in, unrounded
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix
@@ -80,7 +81,7 @@ def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph
         for i in ranks:
             for j in ranks:
                 if rows[i][j] != rows[j][i]:
-                    raise ValueError(
+                    raise RefusalError(
                         f"an adjacency matrix must be symmetric, but entries ({i}, {j}) and ({j}, {i}) differ; "
                         "use Directed for one-way links"
                     )
@@ -88,7 +89,7 @@ def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph
             [[j for j in ranks if row[j] and j != i] for i, row in enumerate(rows)], weights or "metropolis"
         )
     if weights is not None:
-        raise ValueError(f"weights={weights!r} is only for adjacency matrices, but the file contains a mixing matrix")
+        raise RefusalError(f"weights={weights!r} is only for adjacency matrices, but the file contains a mixing matrix")
     rows = unrounded(rows, owner)
     _check_sums(rows)
     return FromMatrix(rows)
@@ -98,7 +99,7 @@ def _check_sums(rows: list[list[float]]) -> None:
     """Raise ``ValueError`` for a matrix that has to be transposed: columns sum to one, but rows do not."""
     bad = next(((i, sum(row)) for i, row in enumerate(rows) if abs(sum(row) - 1) > _EXACT), None)
     if bad and all(abs(sum(column) - 1) <= _EXACT for column in zip(*rows, strict=True)):
-        raise ValueError(
+        raise RefusalError(
             f"row {bad[0]} sums to {bad[1]:g} but every column to 1; rows must sum to 1, with the weights of the messages "
             "that a rank receives; transpose the matrix"
         )
@@ -106,10 +107,10 @@ def _check_sums(rows: list[list[float]]) -> None:
 
 def _read(path: str) -> Grid:
     if suffix(path) not in _SUFFIXES:
-        raise ValueError(f"the file name must end in {', '.join(_SUFFIXES)}")
+        raise RefusalError(f"the file name must end in {', '.join(_SUFFIXES)}")
     if not Path(path).expanduser().is_file():
-        raise ValueError(f"no such file; relative paths start at {Path.cwd()}")
+        raise RefusalError(f"no such file; relative paths start at {Path.cwd()}")
     grid = read_grid(path, decimal=",")  # no weight is in the thousands
     if not grid.rows:
-        raise ValueError("the file is empty; it needs one row for each rank")
+        raise RefusalError("the file is empty; it needs one row for each rank")
     return grid

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 
@@ -27,7 +28,7 @@ class Sites(Topology):
         """Raise ``ValueError`` if ``size`` does not divide ``n``."""
         super().check(n)
         if n % self.size:
-            raise ValueError(f"Sites(size={self.size}): must divide the world size {n}")
+            raise RefusalError(f"Sites(size={self.size}): must divide the world size {n}")
 
     def members(self, n: int) -> list[list[int]]:
         """Return the ranks of each site."""
@@ -76,7 +77,7 @@ class Hierarchical(Topology):
     def __init__(self, local: int, between: Topology) -> None:
         self.local = check_int("Hierarchical", "local", local, 1)
         if not isinstance(between, Topology):
-            raise ValueError(f"Hierarchical(between={between!r}): must be a topology such as Ring()")
+            raise RefusalError(f"Hierarchical(between={between!r}): must be a topology such as Ring()")
         self.between = between
         self.directed, self.complete = between.directed, between.complete
         self.site_size = local if between.complete else None
@@ -85,7 +86,7 @@ class Hierarchical(Topology):
         """Raise ``ValueError`` if ``local`` does not divide ``n``, or ``between`` does not support the number of machines."""
         super().check(n)
         if n % self.local:
-            raise ValueError(f"Hierarchical(local={self.local}): must divide the world size {n}")
+            raise RefusalError(f"Hierarchical(local={self.local}): must divide the world size {n}")
         self.between.check(n // self.local)
 
     def period(self, n: int) -> int | None:

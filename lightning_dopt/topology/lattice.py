@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import box
 from lightning_dopt.topology.weights import UndirectedGraph, WeightRule
 
@@ -76,7 +77,7 @@ class Torus(UndirectedGraph):
         self.rows = None if rows is None else check_int("Torus", "rows", rows, 1)
         self.dims = check_dims("Torus", dims)
         if rows is not None and dims != 2:
-            raise ValueError(
+            raise RefusalError(
                 f"Torus(rows={rows!r}, dims={dims!r}): rows need two dimensions; use a list of sides as dims"
             )
 
@@ -114,7 +115,7 @@ class Torus(UndirectedGraph):
 def check_rows(owner: UndirectedGraph, rows: int, n: int) -> None:
     """Raise ``ValueError`` if ``rows`` does not divide ``n``."""
     if n % rows:
-        raise ValueError(f"{owner!r}: rows must divide the world size {n}")
+        raise RefusalError(f"{owner!r}: rows must divide the world size {n}")
 
 
 def check_dims(owner: str, dims: int | list[int]) -> int | list[int]:
@@ -123,7 +124,7 @@ def check_dims(owner: str, dims: int | list[int]) -> int | list[int]:
         return [check_int(owner, "dims", side, 1) for side in dims]
     if isinstance(dims, int):
         return check_int(owner, "dims", dims, 1)
-    raise ValueError(f"{owner}(dims={dims!r}): must be a number of dimensions or a list of sides such as [2, 4, 4]")
+    raise RefusalError(f"{owner}(dims={dims!r}): must be a number of dimensions or a list of sides such as [2, 4, 4]")
 
 
 def sides(dims: int | list[int], n: int) -> tuple[int, ...]:
@@ -135,6 +136,6 @@ def check_sides(owner: object, dims: int | list[int], n: int) -> None:
     """Raise ``ValueError`` unless the product of given sides is ``n``."""
     if isinstance(dims, list) and math.prod(dims) != n:
         product = " x ".join(map(str, dims))
-        raise ValueError(
+        raise RefusalError(
             f"{owner!r}: {product} has {math.prod(dims)} ranks; the product of the sides must be the world size {n}"
         )

@@ -6,6 +6,7 @@ import math
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.weights import UndirectedGraph
 
@@ -30,23 +31,25 @@ def checked_shares(owner: str, shares: list[float] | None, counts: list[int] | N
         ValueError: both or neither are given, or a value is out of range.
     """
     if (shares is None) == (counts is None):
-        raise ValueError(f"{owner}: give either shares (positive, summing to 1) or counts (samples of each rank)")
+        raise RefusalError(f"{owner}: give either shares (positive, summing to 1) or counts (samples of each rank)")
     if counts is not None:
         if not counts:
-            raise ValueError(f"{owner}(counts=[]): must have one count for each rank")
+            raise RefusalError(f"{owner}(counts=[]): must have one count for each rank")
         for rank, count in enumerate(counts):
             check_int(owner, f"counts[{rank}]", count, 1)
         return [count / sum(counts) for count in counts]
     assert shares is not None
     if not shares:
-        raise ValueError(f"{owner}(shares=[]): must have one share for each rank")
+        raise RefusalError(f"{owner}(shares=[]): must have one share for each rank")
     given = [
         check_float(owner, f"shares[{rank}]", share, 0.0, open_low=True, open_high=True)
         for rank, share in enumerate(shares)
     ]
     total = math.fsum(given)
     if abs(total - 1) > _TOLERANCE:
-        raise ValueError(f"{owner}(shares=...): must sum to 1, not {total:g}; divide them by their sum or use counts=")
+        raise RefusalError(
+            f"{owner}(shares=...): must sum to 1, not {total:g}; divide them by their sum or use counts="
+        )
     return [share / total for share in given]
 
 
@@ -54,7 +57,7 @@ def check_ranks(owner: str, what: str, given: int, n: int) -> None:
     """Raise ``ValueError`` unless there is one share or count for each rank."""
     check_int(owner, "n", n, 1)
     if given != n:
-        raise ValueError(f"{owner}({what}=...): has {given} numbers for {n} ranks; must have one for each rank")
+        raise RefusalError(f"{owner}({what}=...): has {given} numbers for {n} ranks; must have one for each rank")
 
 
 class _Weighted(Topology):
@@ -141,17 +144,17 @@ class NodeWeighted(_Weighted):
         laziness: float | None = None,
     ) -> None:
         if not isinstance(graph, UndirectedGraph):
-            raise ValueError(
+            raise RefusalError(
                 f"NodeWeighted(graph={graph!r}): must be a fixed undirected graph such as Ring() or Star(); "
                 "for the complete graph use WeightedMean"
             )
         if graph.weights != "metropolis":
-            raise ValueError(f"NodeWeighted(graph={graph!r}): weights of the graph have no effect here; omit them")
+            raise RefusalError(f"NodeWeighted(graph={graph!r}): weights of the graph have no effect here; omit them")
         check_choice("NodeWeighted", "rule", rule, RULES)
         if laziness is not None:
             check_float("NodeWeighted", "laziness", laziness, 0.0, 1.0, open_low=True, open_high=True)
             if rule != "paper":
-                raise ValueError(
+                raise RefusalError(
                     f"NodeWeighted(laziness={laziness!r}): has an effect only with rule='paper'; otherwise use Lazy(...)"
                 )
         self.graph, self.rule, self.laziness = graph, rule, laziness

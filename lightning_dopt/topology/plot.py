@@ -6,6 +6,7 @@ import math
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.lattice import Grid
 from lightning_dopt.topology.static import Star, Tree
@@ -40,7 +41,7 @@ def draw(topology: Topology, n: int, path: str | Path) -> Path:
     """
     target = Path(path)
     if target.suffix.lower() not in _SUFFIXES:
-        raise ValueError(f"draw(path={str(path)!r}): the file name must end in {' or '.join(_SUFFIXES)}")
+        raise RefusalError(f"draw(path={str(path)!r}): the file name must end in {' or '.join(_SUFFIXES)}")
     topology.check(n)
     try:
         from matplotlib.figure import Figure

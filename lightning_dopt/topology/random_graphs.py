@@ -6,6 +6,7 @@ import math
 from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import random_bits, strongly_connected, uniform
 from lightning_dopt.topology.weights import UndirectedGraph, WeightRule
 
@@ -59,7 +60,7 @@ def _connected_draw(p: float, seed: int, n: int) -> _Links:
                     links[j].append(i)
         if strongly_connected(links):
             return tuple(tuple(sorted(row)) for row in links)
-    raise ValueError(f"ErdosRenyi(p={p:g}): no connected graph of {n} ranks in {_DRAWS} draws; use a larger p")
+    raise RefusalError(f"ErdosRenyi(p={p:g}): no connected graph of {n} ranks in {_DRAWS} draws; use a larger p")
 
 
 class RandomRegular(UndirectedGraph):
@@ -89,11 +90,11 @@ class RandomRegular(UndirectedGraph):
         """Raise ``ValueError`` if no connected graph of ``n`` ranks with ``k`` neighbors each exists."""
         super().check(n)
         if n <= self.k:
-            raise ValueError(f"RandomRegular(k={self.k}): k must be less than the world size {n}")
+            raise RefusalError(f"RandomRegular(k={self.k}): k must be less than the world size {n}")
         if n * self.k % 2:
-            raise ValueError(f"RandomRegular(k={self.k}): k must be even, because the world size {n} is odd")
+            raise RefusalError(f"RandomRegular(k={self.k}): k must be even, because the world size {n} is odd")
         if self.k == 1 and n > 2:
-            raise ValueError(f"RandomRegular(k=1): pairs of {n} ranks are not connected; use k of at least 2")
+            raise RefusalError(f"RandomRegular(k=1): pairs of {n} ranks are not connected; use k of at least 2")
         _regular_draw(self.k, self.seed, n)
 
     def adjacent(self, n: int, rank: int) -> list[int]:
@@ -163,7 +164,7 @@ def _regular_draw(k: int, seed: int, n: int) -> _Links:
             _switch(links, ends, uniform(len(ends), seed, attempt, turn, 0), uniform(len(ends), seed, attempt, turn, 1))
         if strongly_connected(links):
             return _frozen(links)
-    raise ValueError(f"RandomRegular(k={k}): no connected graph of {n} ranks in {_DRAWS} draws; use another seed")
+    raise RefusalError(f"RandomRegular(k={k}): no connected graph of {n} ranks in {_DRAWS} draws; use another seed")
 
 
 def _switch(links: list[set[int]], ends: list[tuple[int, int]], first: int, second: int) -> None:
@@ -194,7 +195,7 @@ def _small_world_draw(hops: int, p: float, seed: int, n: int) -> _Links:
                     _rewire(links, i, (i + hop) % n, random_bits(seed, attempt, hop, i, 1))
         if strongly_connected(links):
             return _frozen(links)
-    raise ValueError(
+    raise RefusalError(
         f"SmallWorld(hops={hops}, p={p:g}): no connected graph of {n} ranks in {_DRAWS} draws; use more hops"
     )
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.weights import UndirectedGraph
 
 _POWERS = (4, 8, 16, 32, 64, 128, 256, 512, 1024)
@@ -110,10 +111,10 @@ def optimal_rates(graph: UndirectedGraph, n: int, total: float | None = None) ->
 
 def _checked(owner: str, graph: UndirectedGraph, n: int, total: float | None) -> tuple[list[tuple[int, int]], float]:
     if not isinstance(graph, UndirectedGraph):
-        raise ValueError(f"{owner}(graph={graph!r}): must be an undirected graph such as Ring()")
+        raise RefusalError(f"{owner}(graph={graph!r}): must be an undirected graph such as Ring()")
     graph.check(n)
     if n == 1:
-        raise ValueError(f"{owner}(n=1): a single rank has no links; must be at least 2")
+        raise RefusalError(f"{owner}(n=1): a single rank has no links; must be at least 2")
     edges = [(i, j) for i in range(n) for j in graph.adjacent(n, i) if i < j]
     return edges, n / 2 if total is None else check_float(owner, "total", total, 0.0, open_low=True)
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import stationary_weights, strongly_connected
 from lightning_dopt.topology.base import Topology
 
@@ -161,7 +162,7 @@ def consensus_rate(W: Tensor, stationary: Sequence[float] | None = None) -> floa
         return float(torch.linalg.matrix_norm(w - 1.0 / n, 2))
     weights = torch.as_tensor(stationary, dtype=torch.float64)
     if weights.shape != (n,) or not bool((weights > 0).all()):
-        raise ValueError(f"consensus_rate(stationary={list(stationary)!r}): must be {n} positive weights")
+        raise RefusalError(f"consensus_rate(stationary={list(stationary)!r}): must be {n} positive weights")
     root = (weights / weights.sum()).sqrt()
     return float(torch.linalg.matrix_norm(root[:, None] * w / root - root[:, None] * root, 2))
 
@@ -215,7 +216,7 @@ def product(topology: Topology, n: int, rounds: int | None = None) -> Product:
     topology.check(n)
     count = (topology.period(n) or n) if rounds is None else rounds
     if count < 0:
-        raise ValueError(f"product(rounds={rounds!r}): must be at least 0")
+        raise RefusalError(f"product(rounds={rounds!r}): must be at least 0")
     total = torch.eye(n, dtype=torch.float64)
     for step in range(count):
         total = topology.matrix(n, step) @ total
@@ -271,5 +272,5 @@ def _rate(topology: Topology, n: int, w: Tensor) -> float:
 
 def _square(owner: str, W: Tensor) -> Tensor:
     if W.dim() != 2 or W.shape[0] != W.shape[1] or W.shape[0] == 0:
-        raise ValueError(f"{owner}(W): must be a square matrix, got shape {tuple(W.shape)}")
+        raise RefusalError(f"{owner}(W): must be a square matrix, got shape {tuple(W.shape)}")
     return W.to(torch.float64)

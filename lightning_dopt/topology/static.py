@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import is_power_of_two, log2_ceil
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.weights import UndirectedGraph, WeightRule
@@ -198,4 +199,4 @@ class SymmetricExponential(UndirectedGraph):
 def check_power_of_two(owner: str, n: int) -> None:
     """Raise ``ValueError`` if ``n`` is not a power of two; ``owner`` is the class named in the message."""
     if not is_power_of_two(n):
-        raise ValueError(f"{owner}(n={n}): the world size must be a power of two (1, 2, 4, 8, ...)")
+        raise RefusalError(f"{owner}(n={n}): the world size must be a power of two (1, 2, 4, 8, ...)")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 
@@ -28,14 +29,14 @@ class Switch(Topology):
 
     def _check_phases(self) -> None:
         if not self.phases:
-            raise ValueError("Switch(phases=[]): must have at least one phase, such as (None, Ring())")
+            raise RefusalError("Switch(phases=[]): must have at least one phase, such as (None, Ring())")
         start = 0
         for place, (until, topology) in enumerate(self.phases):
             if not isinstance(topology, Topology):
-                raise ValueError(f"Switch: phase {place} has {topology!r}; must be a topology such as Ring()")
+                raise RefusalError(f"Switch: phase {place} has {topology!r}; must be a topology such as Ring()")
             last = place == len(self.phases) - 1
             if last != (until is None):
-                raise ValueError(f"Switch: phase {place} ends at {until}; only the last phase must have None")
+                raise RefusalError(f"Switch: phase {place} ends at {until}; only the last phase must have None")
             if until is not None:
                 start = check_int("Switch", f"phases[{place}][0]", until, start + 1)
 

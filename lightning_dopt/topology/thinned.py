@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import random_bits
 from lightning_dopt.topology.base import Topology
 
@@ -28,7 +29,7 @@ class Thinned(Topology):
 
     def __init__(self, topology: Topology, p: float, seed: int = 0) -> None:
         if not isinstance(topology, Topology):
-            raise ValueError(f"Thinned(topology={topology!r}): must be a topology such as Ring()")
+            raise RefusalError(f"Thinned(topology={topology!r}): must be a topology such as Ring()")
         self.topology = topology
         self.p = check_float("Thinned", "p", p, 0.0, 1.0, open_low=True)
         self.seed = check_int("Thinned", "seed", seed, 0)
@@ -37,7 +38,9 @@ class Thinned(Topology):
         """Raise ``ValueError`` unless the inner topology supports ``n`` ranks with symmetric weights."""
         self.topology.check(n)
         if not self.topology.symmetric(n):
-            raise ValueError(f"{self!r}: needs symmetric weights, which {self.topology!r} does not have with {n} ranks")
+            raise RefusalError(
+                f"{self!r}: needs symmetric weights, which {self.topology!r} does not have with {n} ranks"
+            )
 
     def period(self, n: int) -> int | None:
         """``None``, or the period of the inner topology if all links are always used."""

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.node_weights import NodeRule, NodeWeighted
 from lightning_dopt.topology.spectrum import consensus_rate, lambda_min
 from lightning_dopt.topology.weights import UndirectedGraph
@@ -41,7 +42,7 @@ def node_weights(lam: Weights) -> Tensor:
     """
     weights = torch.as_tensor(lam, dtype=torch.float64)
     if weights.dim() != 1 or not len(weights) or not bool(((weights > 0) & weights.isfinite()).all()):
-        raise ValueError(f"node_weights(lam={lam!r}): must be one positive number per rank")
+        raise RefusalError(f"node_weights(lam={lam!r}): must be one positive number per rank")
     return weights * (len(weights) / weights.sum())
 
 
@@ -106,7 +107,7 @@ def transient_prefactor(W: Tensor, lam: Weights, t: int) -> float:
         ValueError: ``t < 1``.
     """
     if t < 1:
-        raise ValueError(f"transient_prefactor(t={t!r}): must be an integer of at least 1")
+        raise RefusalError(f"transient_prefactor(t={t!r}): must be an integer of at least 1")
     decay, rate = _decay(W)
     if rate < 1e-12:  # consensus after one round
         return 1.0

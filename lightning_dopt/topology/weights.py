@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.optimal import best_constant, fastest
 
@@ -163,7 +164,7 @@ class Lazy(Wrapper):
 
     def __init__(self, topology: Topology) -> None:
         if not isinstance(topology, Topology):
-            raise ValueError(f"Lazy(topology={topology!r}): must be a topology such as Ring()")
+            raise RefusalError(f"Lazy(topology={topology!r}): must be a topology such as Ring()")
         self.topology = topology
         self.directed = topology.directed
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt.data import rank_sampler
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
 from lightning_dopt.tools import check_choice, check_float, check_int
 
@@ -197,7 +198,7 @@ class TextFolder(LightningDataModule):
             warnings.warn(f"{problems[0]} ({len(problems)} file(s) are taken as the bytes they are)", stacklevel=2)
         least = self.context + 1
         if len(heads) < least or len(tails) < least:
-            raise ValueError(
+            raise RefusalError(
                 f"TextFolder(context={self.context}): needs {least} bytes each for training and validation, "
                 f"found {len(heads)} and {len(tails)}"
             )

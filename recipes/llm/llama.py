@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.pipeline.runtime import Family, register_family
 from lightning_dopt.tools import check_int
 
@@ -76,7 +77,7 @@ class Llama(LanguageModel):
         for name, value in {**sizes, "context": context}.items():
             check_int("Llama", name, value, 1)
         if n_embd % (2 * n_head):
-            raise ValueError(f"Llama(n_head={n_head!r}): n_embd={n_embd} must be a multiple of 2 * n_head")
+            raise RefusalError(f"Llama(n_head={n_head!r}): n_embd={n_embd} must be a multiple of 2 * n_head")
         self.save_hyperparameters()
         self.embedding = nn.Embedding(vocabulary, n_embd)
         self.layers = nn.ModuleList(LlamaBlock(n_embd, hidden, n_head) for _ in range(n_layer))

@@ -12,6 +12,7 @@ from lightning.pytorch.utilities.types import OptimizerLRSchedulerConfig
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.pipeline.runtime import Family, register_family
 from lightning_dopt.tools import check_float, check_int
 
@@ -194,7 +195,7 @@ class ByteGPT(LanguageModel):
         check_int("ByteGPT", "context", context, 1)
         check_float("ByteGPT", "dropout", dropout, 0.0, 1.0, open_high=True)
         if n_embd % (2 * n_head):
-            raise ValueError(f"ByteGPT(n_head={n_head!r}): n_embd={n_embd} must be a multiple of 2 * n_head")
+            raise RefusalError(f"ByteGPT(n_head={n_head!r}): n_embd={n_embd} must be a multiple of 2 * n_head")
         self.save_hyperparameters()
         self.context = context
         self.embedding = nn.Embedding(VOCABULARY, n_embd)
@@ -244,7 +245,7 @@ class ByteGPT(LanguageModel):
             ValueError: an empty prompt, or a negative length or temperature.
         """
         if not prompt:
-            raise ValueError("ByteGPT.generate(prompt=b''): must hold at least one byte")
+            raise RefusalError("ByteGPT.generate(prompt=b''): must hold at least one byte")
         check_int("ByteGPT.generate", "length", length, 0)
         check_float("ByteGPT.generate", "temperature", temperature, 0.0)
         generator = torch.Generator().manual_seed(seed)

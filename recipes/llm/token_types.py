@@ -10,6 +10,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, first_line, read_bytes
 
 TokenType = Literal["uint8", "uint16", "int16", "uint32", "int32", "int64"]
@@ -35,10 +36,10 @@ def read_tokens(file: Path, dtype: str | None, least: int) -> np.ndarray:
         content = np.memmap(file, np.uint8, "c") if file.stat().st_size else np.empty(0, np.uint8)
     start = content[:_SAMPLE].tobytes()
     if start.startswith(b"PK\x03\x04"):
-        raise ValueError("is an archive, as of torch.save or numpy.savez; write the tokens with numpy.save")
+        raise RefusalError("is an archive, as of torch.save or numpy.savez; write the tokens with numpy.save")
     tokens = _npy(content, start) if start.startswith(b"\x93NUMPY") else _llm_c(content)
     if tokens is not None and dtype not in (None, tokens.dtype.name):
-        raise ValueError(f"the file says that it holds {tokens.dtype.name}, not dtype={dtype!r}")
+        raise RefusalError(f"the file says that it holds {tokens.dtype.name}, not dtype={dtype!r}")
     named = tokens is not None or dtype is not None
     if tokens is None:
         kind = np.dtype(dtype or "uint16").newbyteorder("<")
@@ -48,9 +49,9 @@ def read_tokens(file: Path, dtype: str | None, least: int) -> np.ndarray:
                 f"{file}: ends within a token of {kind.name}; is it cut off, or of another type?", stacklevel=2
             )
     if len(tokens) < least:
-        raise ValueError(f"holds {len(tokens)} tokens, needs {least}")
+        raise RefusalError(f"holds {len(tokens)} tokens, needs {least}")
     if not named and (other := _other_type(start)):
-        raise ValueError(f"does not look like 16-bit tokens, but like {other}")
+        raise RefusalError(f"does not look like 16-bit tokens, but like {other}")
     return tokens if tokens.dtype.isnative else tokens.astype(tokens.dtype.newbyteorder("="))
 
 
@@ -61,13 +62,13 @@ def _npy(content: np.ndarray, start: bytes) -> np.ndarray:
         header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
         shape, fortran, dtype = header(stream)
     except ValueError as error:
-        raise ValueError(f"cannot be read: {first_line(error)}") from error
+        raise RefusalError(f"cannot be read: {first_line(error)}") from error
     if dtype.kind not in "iu":
-        raise ValueError(f"holds {dtype}, but tokens are integers")
+        raise RefusalError(f"holds {dtype}, but tokens are integers")
     count = int(np.prod(shape, dtype=object))
     data = content[stream.tell() :][: count * dtype.itemsize]
     if len(data) < count * dtype.itemsize:
-        raise ValueError(f"is cut off: its header says {count} tokens, it has {len(data) // dtype.itemsize}")
+        raise RefusalError(f"is cut off: its header says {count} tokens, it has {len(data) // dtype.itemsize}")
     return data.view(dtype).reshape(shape, order="F" if fortran else "C").reshape(-1)
 
 
@@ -79,7 +80,7 @@ def _llm_c(content: np.ndarray) -> np.ndarray | None:
         return None
     dtype, data = np.dtype(_LLM_C[magic]), content[_LLM_C_HEADER:]
     if len(data) != count * dtype.itemsize:
-        raise ValueError(f"its header, one of llm.c, says {count} tokens, but it has {len(data) // dtype.itemsize}")
+        raise RefusalError(f"its header, one of llm.c, says {count} tokens, but it has {len(data) // dtype.itemsize}")
     return data.view(dtype)
 
 

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import Simulation, plans
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.tools import uniform
 from lightning_dopt.topology import Complete, Ring, Topology
 
@@ -167,7 +168,7 @@ def mono_dmfw(
     """
     block = round(len(rounds) ** 0.6) if block is None else block
     if block < 1:
-        raise ValueError(f"mono_dmfw(block={block}): must be at least 1")
+        raise RefusalError(f"mono_dmfw(block={block}): must be at least 1")
     gamma, workers, generator = len(rounds) ** -0.2, rounds[0].workers, torch.Generator().manual_seed(seed)
     gains = torch.zeros(block, workers, rounds[0].sites, dtype=torch.float64)
     for played, first in enumerate(range(0, len(rounds), block)):

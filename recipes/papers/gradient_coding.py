@@ -25,6 +25,7 @@ from torch import Tensor
 from torch.nn.functional import one_hot
 
 from lightning_dopt.comm import Link, LinkClock
+from lightning_dopt.errors import RefusalError
 
 from .digits import CLASSES, PIXELS, digits
 from .experiment import Row, command
@@ -69,7 +70,7 @@ class Plain:
 
     def __init__(self, n: int, s: int) -> None:
         if not 0 <= s < n:
-            raise ValueError(f"a code for {n} ranks tolerates 0 to {n - 1} late ones, not {s}")
+            raise RefusalError(f"a code for {n} ranks tolerates 0 to {n - 1} late ones, not {s}")
         self.n, self.s, self.delay, self.bursts = n, s, 0, Bursts(1, 1, s)
         self.matrix = cyclic(n, s)
         """For each message, its coefficients of the chunks of the data."""
@@ -99,7 +100,7 @@ class Repeated(Plain):
 
     def __init__(self, n: int, bursts: Bursts) -> None:
         if (bursts.window - 1) % bursts.length:
-            raise ValueError(f"{bursts}: selective repeat needs a length that divides window - 1")
+            raise RefusalError(f"{bursts}: selective repeat needs a length that divides window - 1")
         super().__init__(n, math.ceil(bursts.length * bursts.ranks / (bursts.window - 1 + bursts.length)))
         self.delay, self.bursts = bursts.length, bursts
 

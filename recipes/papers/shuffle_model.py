@@ -48,6 +48,7 @@ from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.compress import FlatCompressor, as_bytes, section
 from lightning_dopt.compress.base import Rounds, Shape, numel
 from lightning_dopt.data import PartitionedDataModule, PoissonSampler
+from lightning_dopt.errors import RefusalError
 
 from ..vision.files import digits
 
@@ -99,7 +100,7 @@ class BinomialNoise(FlatCompressor):
         """
         message = self.encode(x)
         if int(message.view(torch.int32).abs().max()) * size >= _LARGEST:
-            raise ValueError(f"{self!r}: the sum of {size} messages may exceed 32 bits; use smaller batches")
+            raise RefusalError(f"{self!r}: the sum of {size} messages may exceed 32 bits; use smaller batches")
         own = self.decode(message, x.shape, x.dtype)
         total = yield message.view(torch.int32)
         return own, self.decode(as_bytes(total), x.shape, x.dtype).div_(size)

@@ -17,6 +17,7 @@ from torch.nn import functional
 from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_choice, check_float, check_int
@@ -165,7 +166,7 @@ class Finetune(WholeRun):
                 self.model_args["img_size"] = self.image_size  # timm resizes the embedding of positions
                 model = create()
         except (RuntimeError, TypeError, AssertionError, KeyError, OSError) as error:
-            raise ValueError(f"--model.name {self.name}: timm cannot load it: {error}") from error
+            raise RefusalError(f"--model.name {self.name}: timm cannot load it: {error}") from error
         self.model, self.label_names = model, list(classes)
         self._pretrained_cfg = config | {"num_classes": len(classes), "label_names": list(classes)}
         self.data_config = resolve_data_config(pretrained_cfg=config)
@@ -351,7 +352,7 @@ def _timm_name(name: str) -> str:
     if bare not in known:
         near = get_close_matches(bare, known, n=1)
         hint = f"did you mean {near[0]!r}?" if near else "see timm.list_pretrained()"
-        raise ValueError(f"--model.name {name}: no such model of timm, and no folder with a config.json: {hint}")
+        raise RefusalError(f"--model.name {name}: no such model of timm, and no folder with a config.json: {hint}")
     return bare
 
 

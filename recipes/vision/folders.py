@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import walk
 
 from ..splits import split_of, split_of_path
@@ -97,7 +98,7 @@ def scan(
         ValueError: no such folder, no picture with a class, or a table that cannot be used.
     """
     if not root.is_dir():
-        raise ValueError(f"--data.path {root}: {'not a' if root.exists() else 'no such'} folder")
+        raise RefusalError(f"--data.path {root}: {'not a' if root.exists() else 'no such'} folder")
     files, others = {}, []
     for file in walk(root):
         if file.suffix.lower() in SUFFIXES:
@@ -110,7 +111,9 @@ def scan(
     if labels is not None:
         folder.tables = [LabelTable(Path(labels).expanduser(), columns)]
     elif columns is not None and not tables:
-        raise ValueError(f"--data.columns={list(columns)}: no CSV file in {root} has them; name one with --data.labels")
+        raise RefusalError(
+            f"--data.columns={list(columns)}: no CSV file in {root} has them; name one with --data.labels"
+        )
     elif columns is not None or len({label for split, label in places if split == "train"} - {None}) < 2:
         folder.tables = tables
     if folder.tables:
@@ -159,7 +162,7 @@ def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
             elif row.label:
                 first = found.setdefault(name, row)
                 if first.label != row.label or len({first.split, row.split} - {None}) > 1:
-                    raise ValueError(f"{row.place}: gives {name} another class or split than {first.place}")
+                    raise RefusalError(f"{row.place}: gives {name} another class or split than {first.place}")
                 found[name] = row if row.split else first
         if table.unused:
             folder.doubts.append(f"{table.file}: unused columns: {listed(map(repr, table.unused))}")
@@ -174,7 +177,7 @@ def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
 def _refuse_empty(folder: Folder, root: Path) -> None:
     if not any(folder.splits.values()):
         others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
-        raise ValueError(
+        raise RefusalError(
             f"--data.path {root}: no pictures in subfolders of classes, such as {root / 'cat' / '1.jpg'}, or with a class in "
             f"a table (--data.labels){others}"
         )

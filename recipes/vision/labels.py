@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import read_table, suffix
 
 from ..splits import split_of, split_of_path
@@ -58,7 +59,7 @@ class LabelTable:
         header = self._table.header
         self._places = self._find(header)
         if not self._places:
-            raise ValueError(
+            raise RefusalError(
                 f"{file}, line {self._table.line}: the columns are {listed(map(repr, header))}; name those of the files and the "
                 "classes with --data.columns '[FILE,LABEL]'"
             )
@@ -79,10 +80,12 @@ class LabelTable:
         for line, cells in table.rows:
             place = f"{self.file}, line {line}"
             if len(cells) < width or any(cell.strip() for cell in cells[len(table.header) :]):
-                raise ValueError(f"{place}: {len(cells)} fields, the header has {width}")
+                raise RefusalError(f"{place}: {len(cells)} fields, the header has {width}")
             file, label, *split = (unicodedata.normalize("NFC", cells[k].strip()) for k in self._places)
             if any(split) and split_of(split[0]) is None:
-                raise ValueError(f"{place}: {split[0]!r} in {self.used[2]!r} is none of the splits train, val and test")
+                raise RefusalError(
+                    f"{place}: {split[0]!r} in {self.used[2]!r} is none of the splits train, val and test"
+                )
             yield Row(place, file.replace("\\", "/"), label, split_of(split[0] if any(split) else self.file.name))
 
 
@@ -138,7 +141,7 @@ class Finder:
         if not ranked or ranked[0][0] == (0,):
             return None
         if len(ranked) > 1 and ranked[0][0] == ranked[1][0]:
-            raise ValueError(f"{row.place}: {row.file!r} may be {ranked[1][1]} or {ranked[0][1]}: write its path")
+            raise RefusalError(f"{row.place}: {row.file!r} may be {ranked[1][1]} or {ranked[0][1]}: write its path")
         return ranked[0][1]
 
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torchmetrics.classification import MulticlassAccuracy
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.tools import check_choice, check_float, check_int
 
 Option = int | float | bool | str | list[int]
@@ -33,12 +34,12 @@ def build(model_name: str, num_classes: int, in_chans: int, pretrained: bool, op
         raise ImportError("TimmClassifier needs timm: pip install timm") from None
     if model_name == "tiny":
         if pretrained:
-            raise ValueError("TimmClassifier(pretrained=True): there are no weights for model_name='tiny'")
+            raise RefusalError("TimmClassifier(pretrained=True): there are no weights for model_name='tiny'")
         model_name, options = "convnext_atto", {**_TINY, **options}
     if not timm.is_model(model_name):
         close = timm.list_models(f"*{model_name.split('_')[0]}*")[:5]
         hint = f"; timm has {', '.join(close)}" if close else ", see timm.list_models()"
-        raise ValueError(f"TimmClassifier(model_name={model_name!r}): no such timm model{hint}")
+        raise RefusalError(f"TimmClassifier(model_name={model_name!r}): no such timm model{hint}")
     create: Callable[..., nn.Module] = timm.create_model
     return create(model_name, pretrained=pretrained, num_classes=num_classes, in_chans=in_chans, **options)
 

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_dopt.data import PartitionSampler
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.tools import check_float, check_int
 
@@ -90,13 +91,13 @@ class PictureFolder(LightningDataModule):
         self.num_workers = None if num_workers is None else check_int(name, "num_workers", num_workers, 0)
         self.seed = check_int(name, "seed", seed, 0)
         if classes is not None and len(set(classes)) != len(classes):
-            raise ValueError(f"{name}(classes={classes}): names a class twice")
+            raise RefusalError(f"{name}(classes={classes}): names a class twice")
         if columns is not None and len(columns) != 2:
-            raise ValueError(f"--data.columns={columns}: must be [FILE,LABEL]")
+            raise RefusalError(f"--data.columns={columns}: must be [FILE,LABEL]")
         if bits is not None and check_int(name, "bits", bits, 1) > reading.FULL_BITS:
-            raise ValueError(f"--data.bits={bits}: must be at most {reading.FULL_BITS}")
+            raise RefusalError(f"--data.bits={bits}: must be at most {reading.FULL_BITS}")
         if channels not in (None, 1, 3):
-            raise ValueError(f"--data.channels={channels}: must be 1 or 3")
+            raise RefusalError(f"--data.channels={channels}: must be 1 or 3")
         self.labels, self.columns = labels, columns
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
@@ -176,7 +177,7 @@ class PictureFolder(LightningDataModule):
             splits["train"], splits["val"] = folders.hold_out(splits["train"], self.val_fraction, self.seed)
             self._origins["val"] = "some of each class" if splits["val"] else "none"
         if stage == "fit" and not splits["train"]:
-            raise ValueError(f"--data.path {self.path}: no pictures for training in train/CLASS/")
+            raise RefusalError(f"--data.path {self.path}: no pictures for training in train/CLASS/")
         return folder, {split: folders.fingerprint(pictures) for split, pictures in splits.items()}
 
     def shared_facts(self) -> dict[str, Any]:

@@ -11,6 +11,8 @@ import numpy as np
 from PIL import Image, ImageOps
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
+
 FULL_BITS = 16
 """The bits of white in a deep picture, unless the data shows fewer."""
 
@@ -88,7 +90,7 @@ def _upright(file: str, at_least: int | None) -> Image.Image:
             return image if image.mode[0] in "IF" else _on_white(image)
     except Exception as error:  # Pillow's decoders raise many kinds
         reason = "not a picture that Pillow reads" if isinstance(error, Image.UnidentifiedImageError) else error
-        raise ValueError(f"{file} ({reason})") from error
+        raise RefusalError(f"{file} ({reason})") from error
 
 
 def _on_white(image: Image.Image) -> Image.Image:

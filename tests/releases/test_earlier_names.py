@@ -234,7 +234,7 @@ def test_a_function_goes_before_a_module_of_its_name():
 
 def test_a_constant_that_is_set_under_an_earlier_path_takes_effect():
     present = resolve("sites.closer")
-    with mock.patch("lightning_dopt.sites.closer.FEW", 3):
+    with mock.patch("lightning_dopt.strategies.sites.runtime.closer.FEW", 3):
         assert present.FEW == 3
     assert present.FEW == 8
 

@@ -185,7 +185,7 @@ def test_notebook(script: Path, expected: Tensor, tmp_path: Path, monkeypatch: p
     assert not torch.equal(by_name, expected)  # its default of 500 steps
     assert torch.equal(forked(script, tmp_path / "fork", 1, no_environment, "fork", 2, 1), expected)
     with pytest.raises(
-        AssertionError, match=r"ValueError: DiLoCoStrategy\(start_method='popen'\): a notebook cannot be"
+        AssertionError, match=r"RefusalError: DiLoCoStrategy\(start_method='popen'\): a notebook cannot be"
     ):
         forked(script, tmp_path / "popen", 1, no_environment, "popen", 2, 1)
 

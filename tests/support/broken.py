@@ -34,7 +34,13 @@ class Ended:
     @property
     def errors(self) -> list[str]:
         """The last lines of tracebacks on standard error that nothing else followed from."""
-        names = ("lightning_dopt.comm.world.SyncError: ", "ZeroDivisionError: ", "ValueError: ", "OSError: ")
+        names = (
+            "lightning_dopt.comm.world.SyncError: ",
+            "ZeroDivisionError: ",
+            "ValueError: ",
+            "OSError: ",
+            "lightning_dopt_command.errors.",
+        )
         return [line for line in self.text.splitlines() if line.startswith(names)]
 
 

@@ -13,6 +13,7 @@ from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Correction
 from lightning_dopt.corrections.control_variate import BoundControlVariate, index, zeros
 from lightning_dopt.corrections.rounds import optimizer_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -115,7 +116,7 @@ class BoundQuasiGlobal(BoundCorrection):
                 continue
             first, second = self._moment(field.name, "exp_avg"), self._moment(field.name, "exp_avg_sq")
             if first is None or second is None:
-                raise ValueError(
+                raise RefusalError(
                     f"QuasiGlobalMomentum: the optimizer keeps no momentum for {field.name!r}; use SGD(momentum=...)"
                 )
             q = change / norm

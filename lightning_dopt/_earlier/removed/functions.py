@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 
 
 def kmeans_routes(features: Tensor, routes: int, seed: int = 0, iterations: int = 25) -> Tensor:
@@ -30,7 +31,7 @@ def kmeans_routes(features: Tensor, routes: int, seed: int = 0, iterations: int 
     check_int("kmeans_routes", "routes", routes, 1)
     check_int("kmeans_routes", "iterations", iterations, 1)
     if features.dim() != 2 or len(features) < routes:
-        raise ValueError(f"kmeans_routes(routes={routes}): needs at least as many rows, not {tuple(features.shape)}")
+        raise RefusalError(f"kmeans_routes(routes={routes}): needs at least as many rows, not {tuple(features.shape)}")
     points = features.detach().to(torch.float64)
     generator = torch.Generator().manual_seed(seed)
     centres = points[torch.randint(len(points), (1,), generator=generator)]

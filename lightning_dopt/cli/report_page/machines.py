@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning_dopt.cli.report_page import charts
 from lightning_dopt.cli.report_page.run import Run, Series
+from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import overview
 
 _CURVES = {"train": "training loss", "val": "validation loss"}
@@ -102,7 +103,7 @@ def as_run(run: overview.Overview) -> Run:
     """
     machines = [machine for machine in run.machines if machine.train or machine.val]
     if not machines:
-        raise ValueError(f"{run.name}: no machine has reported a loss; give the folder with the logs of one")
+        raise RefusalError(f"{run.name}: no machine has reported a loss; give the folder with the logs of one")
     machine = max(machines, key=lambda machine: machine.share or 0.0)
     points = [*machine.val, *machine.train]
     return Run(

@@ -14,6 +14,7 @@ from lightning_dopt.cli.report_page.run import Run, Series
 from lightning_dopt.cli.report_page.settings import Settings, settings
 from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.errors import RefusalError
 
 BYTES_OF_FLOAT = 4
 
@@ -58,7 +59,7 @@ def runs(folders: Sequence[Path], options: Options = Options()) -> list[Run]:
         except (ValueError, OSError, ImportError) as error:
             problems.append(error)
     if not logs:
-        raise problems[0] if problems else ValueError("no folder is given")
+        raise problems[0] if problems else RefusalError("no folder is given")
     for problem in problems:
         warnings.warn(f"{problem}; this run is left out", stacklevel=2)
     whole = joined(logs)
@@ -69,7 +70,7 @@ def runs(folders: Sequence[Path], options: Options = Options()) -> list[Run]:
 def _log(place: Path, options: Options) -> Log:
     logged = metrics(place)
     if not (_loss(logged, options.train, False) or _loss(logged, options.val, True)):
-        raise ValueError(f"{place}: {_no_loss(logged, options)}")
+        raise RefusalError(f"{place}: {_no_loss(logged, options)}")
     return Log((place,), logged, settings(place))
 
 

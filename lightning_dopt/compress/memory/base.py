@@ -17,6 +17,7 @@ from torch import Tensor
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.compress.base import Codec, Compressor, Shape
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.errors import RefusalError
 
 F = TypeVar("F", bound=Callable[..., Tensor])
 
@@ -55,7 +56,7 @@ class Memory(Codec):
 
     def __init__(self, codec: Compressor) -> None:
         if isinstance(codec, Memory):
-            raise ValueError(f"{type(self).__name__}(codec={codec!r}): must be a compressor, memories do not nest")
+            raise RefusalError(f"{type(self).__name__}(codec={codec!r}): must be a compressor, memories do not nest")
         self.codec = as_part(type(self).__name__, "codec", codec, Compressor)
 
     @property
@@ -145,4 +146,4 @@ def as_compressor(codec: Codec) -> tuple[Compressor, Memory | None]:
         return codec.codec, codec
     if isinstance(codec, Compressor):
         return codec, None
-    raise ValueError(f"codec={codec!r}: must be a compressor or a memory around one")
+    raise RefusalError(f"codec={codec!r}: must be a compressor or a memory around one")

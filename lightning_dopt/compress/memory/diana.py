@@ -8,6 +8,7 @@ from lightning_dopt._utils.checks import check_float
 from lightning_dopt.compress.base import Compressor, Shape
 from lightning_dopt.compress.dense_below import DenseBelow
 from lightning_dopt.compress.memory.base import Memory, mixed_only
+from lightning_dopt.errors import RefusalError
 
 
 class DIANA(Memory):
@@ -35,7 +36,7 @@ class DIANA(Memory):
         super().__init__(codec)
         self.alpha = None if alpha is None else check_float("DIANA", "alpha", alpha, 0.0, 1.0, open_low=True)
         if codec.variance((4096,)) is None:
-            raise ValueError(
+            raise RefusalError(
                 f"DIANA(codec={codec!r}): must be unbiased, such as RandK(...) or Int8(stochastic=True); for others use EF21"
             )
 

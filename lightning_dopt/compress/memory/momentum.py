@@ -19,6 +19,7 @@ from lightning_dopt.compress.packing import Packing
 from lightning_dopt.compress.phases import Phases
 from lightning_dopt.compress.sparse import TopK
 from lightning_dopt.compress.sparse_blocks import BlockTopK
+from lightning_dopt.errors import RefusalError
 
 
 class DGC(Memory):
@@ -178,14 +179,14 @@ class GMF(DGC):
         given = list(fusion) if isinstance(fusion, Sequence) else [fusion]
         fusions = [check_float("GMF", "fusion", f, 0.0, 1.0, open_high=True) for f in given]
         if isinstance(fusion, Sequence) and len(fusions) != len(phases):
-            raise ValueError(
+            raise RefusalError(
                 f"GMF(fusion={fusion!r}): must have {len(phases)} numbers, one for each phase of codec={codec!r}"
             )
         self.fusion: float | list[float] = fusions if isinstance(fusion, Sequence) else fusions[0]
         self.global_momentum = check_float("GMF", "global_momentum", global_momentum, 0.0, 1.0, open_high=True)
         for choice in phases:
             if not isinstance(_selector(choice), TopK | BlockTopK):
-                raise ValueError(f"GMF(codec={codec!r}): must select elements by magnitude, as TopK and BlockTopK do")
+                raise RefusalError(f"GMF(codec={codec!r}): must select elements by magnitude, as TopK and BlockTopK do")
 
     def in_phase(self, phase: int, codec: Compressor) -> GMF:
         """See :meth:`Memory.in_phase`; uses the fusion of that phase."""

@@ -6,6 +6,7 @@ from typing import Any
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.contrib.federated import client_errors
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.base.measured import measured
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -33,7 +34,7 @@ class ClientErrors(Callback):
 
     def __init__(self, metric: str = "val_loss", batches: int = 0) -> None:
         if not isinstance(metric, str) or not metric:
-            raise ValueError(f"ClientErrors(metric={metric!r}): must be a name that validation_step logs")
+            raise RefusalError(f"ClientErrors(metric={metric!r}): must be a name that validation_step logs")
         self.metric = metric
         self.batches = check_int("ClientErrors", "batches", batches, 0)
 
@@ -43,7 +44,7 @@ class ClientErrors(Callback):
             return
         strategy = trainer.strategy
         if not isinstance(strategy, ReplicaStrategy) or not client_errors.counted(strategy.plan):
-            raise ValueError(
+            raise RefusalError(
                 "ClientErrors: the plan does not use errors; use it with plans.fedce(errors='plus') or 'times'"
             )
 

@@ -23,6 +23,7 @@ from torch import Tensor
 from lightning_dopt.combine import Contribution
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 
@@ -59,7 +60,7 @@ def report(engine: Engine, error: float) -> None:
         ValueError: ``error`` is negative or not finite.
     """
     if not math.isfinite(error) or error < 0:
-        raise ValueError(f"report(error={error}): must be a finite number of at least 0")
+        raise RefusalError(f"report(error={error}): must be a finite number of at least 0")
     for _, state in _lanes(engine):
         state["error"].fill_(error)
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt.errors import RefusalError
 
 
 class Personal(nn.Module):
@@ -39,7 +40,7 @@ class Personal(nn.Module):
         super().__init__()
         start = torch.tensor(check_float("Personal", "alpha", alpha, 0.0, 1.0))
         if any({"shared", "personal"} & set(name.split(".")) for name, _ in model.named_modules()):
-            raise ValueError("Personal(model=...): must have no submodule named 'shared' or 'personal'")
+            raise RefusalError("Personal(model=...): must have no submodule named 'shared' or 'personal'")
         self.shared, self.personal = model, deepcopy(model)
         if learn:
             self.alpha = nn.Parameter(start)

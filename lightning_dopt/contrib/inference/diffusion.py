@@ -15,6 +15,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.contrib.inference.patches import StalePatches
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 
 Denoiser = Callable[[Tensor, Tensor], Tensor]
 """Takes noisy samples and a timestep, and returns what the scheduler's ``step`` takes."""
@@ -119,7 +120,7 @@ def sample_by_patches(
     """
     check_int("sample_by_patches", "warmup", warmup, 1)
     if any(isinstance(part, nn.GroupNorm) for part in model.modules()):
-        raise ValueError(
+        raise RefusalError(
             f"sample_by_patches: {type(model).__name__} has group norms over all patches, as U-Nets do; use sample_by_steps"
         )
     _refuse_unequal("sample_by_patches", noise, world)
@@ -139,6 +140,6 @@ def _refuse_unequal(owner: str, x: Tensor, world: World) -> None:
     (digest,) = digests([x])
     high, low = world.all_reduce_max(torch.tensor([digest, ~digest], device=x.device), "comparison").wait().tolist()
     if high != ~low:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: ranks have different samples; give all the same batch (use_distributed_sampler=False) and the same seed"
         )

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.sharded.split import take_turns
 
 _ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
@@ -52,7 +53,7 @@ def prefill(
 
     check_int("prefill", "chunks", chunks, 1)
     if tokens.dim() != 2 or not tokens.numel() or (attention_mask is not None and attention_mask.shape != tokens.shape):
-        raise ValueError("prefill: tokens, and attention_mask if given, must have the shape (batch, length)")
+        raise RefusalError("prefill: tokens, and attention_mask if given, must have the shape (batch, length)")
     length = tokens.shape[1]
     _refuse_model(model, length)
     positions = torch.arange(length, device=tokens.device).expand_as(tokens)
@@ -73,20 +74,20 @@ def prefill(
     bounds = sorted({length * k // chunks for k in range(chunks + 1)})
     logits = take_turns([partial(read, first, end) for first, end in pairwise(bounds)])
     if cache.get_seq_length() != length:
-        raise ValueError(f"prefill: {type(model).__name__} has not filled the cache; call the model itself")
+        raise RefusalError(f"prefill: {type(model).__name__} has not filled the cache; call the model itself")
     return logits[-1][:, -1:] if last_only else torch.cat(logits, 1), cache
 
 
 def _refuse_model(model: Any, length: int) -> None:
     config, name = model.config.get_text_config(), type(model).__name__
     if model.training:
-        raise ValueError(f"prefill: {name} is in training mode; call eval() first")
+        raise RefusalError(f"prefill: {name} is in training mode; call eval() first")
     if set(getattr(config, "layer_types", None) or ()) - _ATTENTION or getattr(config, "is_causal", True) is False:
-        raise ValueError(f"prefill: {name} has layers other than causal attention; call the model itself")
+        raise RefusalError(f"prefill: {name} has layers other than causal attention; call the model itself")
     rope = getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None) or {}
     if rope.get("rope_type") in _BY_LENGTH:
         limit = rope.get("original_max_position_embeddings") or config.max_position_embeddings
         if length > limit:
-            raise ValueError(
+            raise RefusalError(
                 f"prefill: the rotary tables of {name} change with the length beyond {limit} tokens; call the model itself"
             )

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.comm.world import World
+from lightning_dopt.errors import RefusalError
 
 DEVICE, SERVER = 0, 1
 LABEL = "tokens"
@@ -50,14 +51,14 @@ def draft_and_verify(
     check_int("draft_and_verify", "max_new_tokens", max_new_tokens, 1)
     check_int("draft_and_verify", "draft", draft, 1)
     if world.size != 2:
-        raise ValueError(f"draft_and_verify: needs two ranks, a device and a server; there are {world.size}")
+        raise RefusalError(f"draft_and_verify: needs two ranks, a device and a server; there are {world.size}")
     decoder = _Decoder(model)
     link = _Link(world, decoder.device)
     valid = prompt is not None and prompt.dim() == 1
     own = prompt.tolist() if prompt is not None and valid else []
     (length,) = link.told(DEVICE, [len(own)], 1)
     if not length:
-        raise ValueError(
+        raise RefusalError(
             "draft_and_verify(prompt=...): on rank 0 it must be one sequence of token ids, of shape (length,)"
         )
     tokens = link.told(DEVICE, own, length)

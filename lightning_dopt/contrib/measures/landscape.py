@@ -14,6 +14,7 @@ from lightning_dopt._utils.tensors import at_least_float32
 from lightning_dopt._utils.tensors import copied as copied_batch
 from lightning_dopt.contrib.measures.flow import flat_gradient, flow_sharpness
 from lightning_dopt.contrib.measures.lojasiewicz import fit_lojasiewicz
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_dopt.strategies.base.copied import copied
 from lightning_dopt.strategies.lockstep import check_one_loss
@@ -47,9 +48,9 @@ class _OnCopy(Callback, ABC):
         owner = type(self).__name__
         check_whole_model(owner, trainer)
         if not pl_module.automatic_optimization:
-            raise ValueError(f"{owner}: computes gradients by training_step, which needs automatic optimization")
+            raise RefusalError(f"{owner}: computes gradients by training_step, which needs automatic optimization")
         if trainer.world_size > 1 and any(isinstance(part, nn.SyncBatchNorm) for part in pl_module.modules()):
-            raise ValueError(f"{owner}: runs the model on rank 0 alone, which needs sync_batchnorm=False")
+            raise RefusalError(f"{owner}: runs the model on rank 0 alone, which needs sync_batchnorm=False")
         self._measured = trainer.global_step
         with copied(owner, trainer, pl_module):
             pass

@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from lightning_dopt.errors import RefusalError
+
 
 class Lens:
     """Records the inputs and output gradients of layers, in the forward and backward pass within a ``with`` block.
@@ -34,10 +36,10 @@ class Lens:
         modules, patterns = dict(model.named_modules()), [layers] if isinstance(layers, str) else list(layers)
         self.layers = {name: part for name, part in modules.items() if any(fnmatchcase(name, p) for p in patterns)}
         if not self.layers:
-            raise ValueError(f"Lens(layers={layers!r}): must match names of modules, such as {list(modules)[-4:]}")
+            raise RefusalError(f"Lens(layers={layers!r}): must match names of modules, such as {list(modules)[-4:]}")
         heads = [part for name, part in modules.items() if isinstance(part, nn.Linear) and head in (None, name)]
         if not heads:
-            raise ValueError(f"Lens(head={head!r}): must name the nn.Linear that computes the logits")
+            raise RefusalError(f"Lens(head={head!r}): must name the nn.Linear that computes the logits")
         self.head = heads[-1]
         self.inputs: dict[str, Tensor] = {}
         """For each layer that backward has reached, shape (tokens, width); the tokens of all sequences in a row."""
@@ -73,7 +75,7 @@ class Lens:
         """
         weight = self.head.weight
         if vectors.shape[-1] != weight.shape[1]:
-            raise ValueError(f"Lens: layers must put out the head's width {weight.shape[1]}, not {vectors.shape[-1]}")
+            raise RefusalError(f"Lens: layers must put out the head's width {weight.shape[1]}, not {vectors.shape[-1]}")
         return (vectors.float() @ weight.float().T).topk(min(top, len(weight))).indices
 
     def written(self, top: int = 5) -> dict[str, list[int]]:

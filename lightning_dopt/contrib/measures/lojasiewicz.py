@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from statistics import linear_regression
 from typing import NamedTuple
 
+from lightning_dopt.errors import RefusalError
+
 
 class Inequality(NamedTuple):
     """``|gradient| >= constant * (loss - minimum) ** exponent``."""
@@ -46,7 +48,9 @@ def fit_lojasiewicz(losses: Sequence[float], norms: Sequence[float], minimum: fl
     arXiv 2202.10670, the finite sample test.
     """
     if any(loss < minimum for loss in losses):
-        raise ValueError(f"Lojasiewicz(minimum={minimum!r}): must not be above any loss, but one is {min(losses):.6g}")
+        raise RefusalError(
+            f"Lojasiewicz(minimum={minimum!r}): must not be above any loss, but one is {min(losses):.6g}"
+        )
     pairs = zip(losses, norms, strict=True)
     points = [(math.log(v - minimum), math.log(g)) for v, g in pairs if minimum < v < math.inf and 0 < g < math.inf]
     if len({x for x, _ in points}) < 2:

@@ -13,6 +13,7 @@ from torch.func import functional_call
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.patch import kept_buffers
 from lightning_dopt._utils.random import forked_random
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.base.two_passes import muted
 from lightning_dopt.strategies.lockstep import check_lockstep
@@ -58,7 +59,7 @@ class Teleport(Callback):
             return
         check_lockstep("Teleport", trainer)
         if not pl_module.automatic_optimization:
-            raise ValueError("Teleport: repeats training_step, which needs automatic optimization")
+            raise RefusalError("Teleport: repeats training_step, which needs automatic optimization")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note whether this fit begins at the first step."""
@@ -95,7 +96,7 @@ class Teleport(Callback):
         pairs = list(self._pairs(module))
         if not pairs:
             activations = "ReLU or LeakyReLU" if self.group == "scaling" else "LeakyReLU"
-            raise ValueError(
+            raise RefusalError(
                 f"Teleport(group={self.group!r}): found no nn.Sequential with trained layers Linear, {activations}, Linear"
             )
         evaluate = _Loss(module, loss)
@@ -107,7 +108,7 @@ class Teleport(Callback):
                 moved |= self._ascend(evaluate, weights | moved, *pair)
             after = evaluate.at(weights | moved).detach()
         if not torch.isclose(after, before, rtol=_TOLERANCE, atol=1e-6):
-            raise ValueError(
+            raise RefusalError(
                 f"Teleport(group={self.group!r}): changes the loss from {float(before):.4g} to {float(after):.4g}; the weights "
                 "must have no other use, and 'linear' needs a batch that is smaller than the inputs of each layer"
             )

@@ -11,6 +11,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.compress import as_bytes, section
 from lightning_dopt.compress._wire import pack_signs, unpack_signs
 from lightning_dopt.contrib.messages.coding import Coding
+from lightning_dopt.errors import RefusalError
 
 Count = Callable[[str, int | Tensor], None]
 """Adds bytes under a label."""
@@ -57,13 +58,13 @@ class Ranks(Agents):
         self.world = world
         self.others = [j for j in range(world.size) if j != world.rank]
         if world.links is not None:
-            raise ValueError(
+            raise RefusalError(
                 "Messages(world=...): agents cannot be lost or paused; use ReplicaStrategy() for prediction"
             )
         own = torch.tensor([*values.shape, values.element_size()], device=values.device)
         high, low = world.all_reduce_max(torch.cat([own, -own]), "comparison").wait().view(2, -1).tolist()
         if high != [-size for size in low] or high[1] != 1:
-            raise ValueError(
+            raise RefusalError(
                 f"Messages(world=...): each rank is one agent, and needs the same shape (batch, 1, width) and dtype; "
                 f"rank {world.rank} has {tuple(values.shape)}, the largest are {tuple(high[:3])}"
             )

@@ -8,6 +8,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress import Compressor
 from lightning_dopt.contrib.messages.module import Messages
+from lightning_dopt.errors import RefusalError
 
 
 class MACTAS(nn.Module):
@@ -31,7 +32,7 @@ class MACTAS(nn.Module):
     def __init__(self, width: int, heads: int = 4, layers: int = 1, codec: Compressor | None = None) -> None:
         super().__init__()
         if check_int("MACTAS", "width", width, 1) % check_int("MACTAS", "heads", heads, 1):
-            raise ValueError(f"MACTAS(heads={heads}): must divide width={width}")
+            raise RefusalError(f"MACTAS(heads={heads}): must divide width={width}")
         self.messages = Messages(codec)
         depth = range(check_int("MACTAS", "layers", layers, 1))
         self.layers = nn.Sequential(*(nn.TransformerEncoderLayer(width, heads, 2 * width, 0.0) for _ in depth))

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.contrib.messages.agents import Agents
+from lightning_dopt.errors import RefusalError
 
 
 class FixedGraph(nn.Module):
@@ -27,7 +28,7 @@ class FixedGraph(nn.Module):
         super().__init__()
         links = torch.as_tensor(adjacency) != 0
         if links.dim() != 2 or links.shape[0] != links.shape[1]:
-            raise ValueError(f"FixedGraph(adjacency=...): must be a square matrix, got shape {tuple(links.shape)}")
+            raise RefusalError(f"FixedGraph(adjacency=...): must be a square matrix, got shape {tuple(links.shape)}")
         self.register_buffer("adjacency", links.fill_diagonal_(True))
 
     def forward(self, features: Tensor, agents: Agents) -> Tensor:
@@ -63,7 +64,7 @@ class Handshake(nn.Module):
     def forward(self, features: Tensor, agents: Agents) -> Tensor:
         """Return the weights, shape (batch, local agents, senders)."""
         if agents.size == 1 and not self.when:
-            raise ValueError("Handshake(when=False): chooses another agent, but there is only one")
+            raise RefusalError("Handshake(when=False): chooses another agent, but there is only one")
         requests = agents.swap(self.query(features)[:, :, None].expand(-1, -1, agents.size, -1), "requests")
         scores = agents.swap((requests * self.match(self.key(features))[:, :, None]).sum(-1), "scores")
         weights = (scores if self.when else scores.masked_fill(agents.own, -math.inf)).softmax(-1)
@@ -106,7 +107,7 @@ class LearnedGraph(nn.Module):
         neighbors = max(1, int(0.4 * agents)) if neighbors is None else neighbors
         self.neighbors = check_int("LearnedGraph", "neighbors", neighbors, 1)
         if neighbors >= agents:
-            raise ValueError(f"LearnedGraph(neighbors={neighbors}): must be less than agents={agents}")
+            raise RefusalError(f"LearnedGraph(neighbors={neighbors}): must be less than agents={agents}")
         self.temperature = check_float("LearnedGraph", "temperature", temperature, 0.0, open_low=True)
         self.logits = nn.Parameter(torch.zeros(agents, agents))
         self.gate = None if gate is None else nn.Linear(check_int("LearnedGraph", "gate", gate, 1), 1)
@@ -123,7 +124,7 @@ class LearnedGraph(nn.Module):
     def forward(self, features: Tensor, agents: Agents) -> Tensor:
         """Return the graph; with a gate, the weights for each sample."""
         if agents.size != len(self.logits):
-            raise ValueError(f"LearnedGraph(agents={len(self.logits)}): called with {agents.size} agents")
+            raise RefusalError(f"LearnedGraph(agents={len(self.logits)}): called with {agents.size} agents")
         own = torch.eye(agents.size, dtype=self.logits.dtype, device=self.logits.device)
         if self.training:
             noisy = self.logits - torch.empty_like(self.logits).exponential_().clamp(min=1e-7).log()

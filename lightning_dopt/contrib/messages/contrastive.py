@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import normalize
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 
 
 def contrastive_loss(messages: Tensor, window: int = 2, temperature: float = 0.1, agent: int | None = None) -> Tensor:
@@ -32,15 +33,17 @@ def contrastive_loss(messages: Tensor, window: int = 2, temperature: float = 0.1
     check_int("contrastive_loss", "window", window, 0)
     check_float("contrastive_loss", "temperature", temperature, 0.0, open_low=True)
     if messages.dim() != 4:
-        raise ValueError(
+        raise RefusalError(
             f"contrastive_loss: needs shape (trajectories, steps, agents, width), got {tuple(messages.shape)}"
         )
     _, steps, agents, _ = messages.shape
     if agents * min(steps, window + 1) < 2:
-        raise ValueError(f"contrastive_loss(window={window}): no positives; needs two agents, or two steps in a window")
+        raise RefusalError(
+            f"contrastive_loss(window={window}): no positives; needs two agents, or two steps in a window"
+        )
     if agent is not None:
         if check_int("contrastive_loss", "agent", agent, 0) >= agents:
-            raise ValueError(f"contrastive_loss(agent={agent}): there are {agents} agents")
+            raise RefusalError(f"contrastive_loss(agent={agent}): there are {agents} agents")
         own = torch.arange(agents, device=messages.device) == agent
         messages = torch.where(own[:, None], messages, messages.detach())
     flat = normalize(messages.flatten(0, 2), dim=-1)

@@ -12,6 +12,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.compress import Compressor, Identity
 from lightning_dopt.contrib.messages.agents import Agents, Ranks
 from lightning_dopt.contrib.messages.coding import Coding
+from lightning_dopt.errors import RefusalError
 
 
 class Inbox(NamedTuple):
@@ -43,7 +44,7 @@ class Messages(nn.Module):
     def __init__(self, codec: Compressor | None = None, choose: nn.Module | None = None) -> None:
         super().__init__()
         if codec is not None and (not isinstance(codec, Compressor) or codec.adaptive):
-            raise ValueError(
+            raise RefusalError(
                 f"Messages(codec={codec!r}): must be a compressor without memory or schedule, such as Int8()"
             )
         self.codec = Identity() if codec is None else codec
@@ -88,11 +89,11 @@ class Messages(nn.Module):
             ValueError: a wrong shape; a world in training or with gradients.
         """
         if values.dim() != 3 or not values.numel() or not values.is_floating_point():
-            raise ValueError(f"Messages: needs floats of shape (batch, agents, width), got {tuple(values.shape)}")
+            raise RefusalError(f"Messages: needs floats of shape (batch, agents, width), got {tuple(values.shape)}")
         if world is None:
             agents = Agents(values.shape[1], slice(None), values.device, self._count)
         elif self.training or (torch.is_grad_enabled() and values.requires_grad):
-            raise ValueError(
+            raise RefusalError(
                 "Messages(world=...): gradients do not cross ranks; call it after eval(), within no_grad()"
             )
         else:
@@ -103,7 +104,9 @@ class Messages(nn.Module):
             weights = self.choose(values if features is None else features, agents)
         shape = (*values.shape[:2], agents.size)
         if weights.shape not in (shape, (agents.size, agents.size)):
-            raise ValueError(f"Messages(choose=...): weights of shape {tuple(weights.shape)} for {agents.size} agents")
+            raise RefusalError(
+                f"Messages(choose=...): weights of shape {tuple(weights.shape)} for {agents.size} agents"
+            )
 
         decoded = agents._deliver(values, weights != 0, Coding(self.codec, values.shape[2], values.dtype, self._seed()))
         if values.requires_grad and not self.codec.exact:

@@ -15,6 +15,7 @@ from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, 
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.shared_model import mean_is_costly
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.ladder import Rung
 
@@ -132,7 +133,7 @@ def forecast(
     check_int("forecast", "validate_every", validate_every, 0)
     each = [float(step_seconds)] if isinstance(step_seconds, (int, float)) else list(step_seconds)
     if len(each) not in (1, n) or min(each) < 0:
-        raise ValueError(f"forecast(step_seconds={step_seconds!r}): must be one number of at least 0, or {n} of them")
+        raise RefusalError(f"forecast(step_seconds={step_seconds!r}): must be one number of at least 0, or {n} of them")
     check_choice("forecast", "evaluate", evaluate, ("consensus", "auto"))
     world = AllRanks(n, link)
     world.counts_inside_sites = inside_sites

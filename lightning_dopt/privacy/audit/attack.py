@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.privacy.audit.generator import GenerativePrior
 from lightning_dopt.privacy.audit.neighbor import View
 from lightning_dopt.privacy.audit.samples import inputs, with_inputs
@@ -169,6 +170,6 @@ def _embedding(target: Target, batch: Any, tokens: Tensor) -> str:
         names = [name for name in target.update if target.own[name] is used.weight]
         if names and torch.isin(indices, tokens).all():
             return names[0]
-    raise ValueError(
+    raise RefusalError(
         "the audit of tokens needs an nn.Embedding that is trained and sent, and that looks up the first tensor"
     )

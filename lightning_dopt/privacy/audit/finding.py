@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.privacy.audit.attack import PULLS, Target, reconstruct, revealed_tokens
 from lightning_dopt.privacy.audit.generator import GenerativePrior
 from lightning_dopt.privacy.audit.influence import inversion_influence
@@ -77,7 +78,7 @@ def audit(
     """
     batch = joined(view.batches)
     if generator is not None and (attack == "score" or not inputs(batch).is_floating_point()):
-        raise ValueError("audit(generator=...): needs inputs in floating point, and another attack than 'score'")
+        raise RefusalError("audit(generator=...): needs inputs in floating point, and another attack than 'score'")
     target = Target(module, loss, view)
     if not inputs(batch).is_floating_point():
         truth, found, common = revealed_tokens(target, batch, prior.frequencies)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import normalize
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 
 Objective = Callable[[Tensor], Tensor]
 """Returns the loss of inputs, and sets their ``grad``."""
@@ -44,7 +45,7 @@ class GenerativePrior:
         self.radii = [check_float("GenerativePrior", "radii", radius, 0.0) for radius in radii]
         self.lr = check_float("GenerativePrior", "lr", lr, 0.0, open_low=True)
         if len(self.radii) >= len(self.layers):
-            raise ValueError(f"GenerativePrior(radii={radii!r}): must be fewer than the {len(self.layers)} layers")
+            raise RefusalError(f"GenerativePrior(radii={radii!r}): must be fewer than the {len(self.layers)} layers")
 
     def nearest(self, guess: Tensor, iterations: int = 100) -> Tensor:
         """Return the outputs that are nearest to a guess: what the generator tells without any message."""
@@ -66,7 +67,7 @@ class GenerativePrior:
         def distance(outputs: Tensor) -> Tensor:
             if outputs.shape != guess.shape:
                 shapes = f"{tuple(outputs.shape[1:])}, but the model takes {tuple(guess.shape[1:])}"
-                raise ValueError(f"GenerativePrior: the layers put out samples of shape {shapes}")
+                raise RefusalError(f"GenerativePrior: the layers put out samples of shape {shapes}")
             outputs.grad = outputs.detach() - guess
             return 0.5 * outputs.grad.square().sum()
 

@@ -16,6 +16,7 @@ from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 
@@ -51,7 +52,7 @@ class Neighbor:
 
     def __init__(self, engine: Engine) -> None:
         if len(engine.positions):
-            raise ValueError("the audit needs messages with whole parameters, and this plan sends chosen elements")
+            raise RefusalError("the audit needs messages with whole parameters, and this plan sends chosen elements")
         self.engine, self.runner = engine, _audited(engine)
         self._lanes = self.runner.lanes if self.runner is not None else []
         self._taps = [_Tap(lane, self._on_sent) for lane in self._lanes]
@@ -132,7 +133,7 @@ class _Tap(BoundCorrection):
         self.compressor, self.memory = as_compressor(runner.sync.codec)
         in_factors = self.compressor.layerwise and runner.channel.sums
         if in_factors and not isinstance(self.memory, ErrorFeedback):
-            raise ValueError(f"the audit of {self.compressor!r} needs ErrorFeedback around it")
+            raise RefusalError(f"the audit of {self.compressor!r} needs ErrorFeedback around it")
         self.needs_own = not in_factors
         self.complete = False
         self._own: Tensor | None = None

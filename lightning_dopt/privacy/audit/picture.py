@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.privacy.audit.finding import Finding
 
 MOST = 8
@@ -67,6 +68,6 @@ def _image(x: Tensor, low: float, high: float) -> Tensor:
     if x.dim() == 3 and len(x) in (1, 3):
         x = x[0] if len(x) == 1 else x.movedim(0, -1)
     if x.dim() < 2 or (x.dim() == 3 and x.shape[-1] != 3) or x.dim() > 3:
-        raise ValueError(f"only images can be drawn, and these inputs have shape {tuple(x.shape)}")
+        raise RefusalError(f"only images can be drawn, and these inputs have shape {tuple(x.shape)}")
     scaled: Tensor = (x.detach().cpu().float() - low) / max(high - low, 1e-12)
     return torch.clamp(scaled, 0.0, 1.0)

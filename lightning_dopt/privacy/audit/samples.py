@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.tensors import map_tensors, tensors
+from lightning_dopt.errors import RefusalError
 
 ENOUGH = 2048
 """Samples from which the prior is estimated."""
@@ -41,7 +42,7 @@ def inputs(batch: Any) -> Tensor:
     """
     found = list(tensors(batch))
     if not found or not found[0].dim():
-        raise ValueError("the audit needs batches that begin with a tensor of shape (samples, ...)")
+        raise RefusalError("the audit needs batches that begin with a tensor of shape (samples, ...)")
     return found[0]
 
 

@@ -16,6 +16,7 @@ from torch.nn.functional import cross_entropy
 
 from lightning_dopt._utils.random import key
 from lightning_dopt.engine.simulate import Simulation
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.privacy.audit.finding import Finding, audit
 from lightning_dopt.privacy.audit.neighbor import Neighbor
@@ -126,7 +127,7 @@ def audited(
     last = 0
     while len(found) < messages:
         if run.engines[0].step > last + _PATIENCE:
-            raise ValueError(f"this plan sends less than two messages in {_PATIENCE} steps; use shorter rounds")
+            raise RefusalError(f"this plan sends less than two messages in {_PATIENCE} steps; use shorter rounds")
         neighbor.attach()
         run.run(1)
         view = neighbor.received()

@@ -15,6 +15,8 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
+from lightning_dopt_command import RefusalError, as_refusal
+
 from ..stores import RefusedError
 from . import wire
 from .invitation import Invitation
@@ -45,7 +47,7 @@ def proxy_for(invitation: Invitation) -> URL | None:
     except ValueError:
         proxy = URL()
     if proxy.scheme != "http" or not proxy.host:
-        raise ValueError(f"HTTPS_PROXY must be http://HOST:PORT; change it, or add {invitation.host} to NO_PROXY")
+        raise RefusalError(f"HTTPS_PROXY must be http://HOST:PORT; change it, or add {invitation.host} to NO_PROXY")
     return proxy
 
 
@@ -167,7 +169,7 @@ class Dialer:
             return RefusedError(f"{url}: wrong invitation: the host does not accept its secret; get the present one")
         if status in (409, 413):
             return RefusedError(f"{url}: {line}")
-        return OSError(f"{url}: {line}")
+        return as_refusal(OSError(f"{url}: {line}"))
 
     def unreachable(self, why: str) -> OSError:
         """Return the error for a host that does not answer."""
@@ -175,4 +177,4 @@ class Dialer:
         if self._proxy is not None:
             route = f" through the proxy {self._proxy.host}:{self._proxy.port}"
             advice += ", and HTTPS_PROXY"
-        return OSError(f"{self._invitation.url}: the host is unreachable{route} ({why}); {advice}")
+        return as_refusal(OSError(f"{self._invitation.url}: the host is unreachable{route} ({why}); {advice}"))

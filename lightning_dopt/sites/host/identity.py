@@ -16,6 +16,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from lightning_dopt_command import as_refusal
+
 from .invitation import SECRET_BYTES
 
 FILE = "identity.pem"
@@ -50,7 +52,9 @@ class Identity:
             certificate = x509.load_pem_x509_certificate(content)
             context.load_cert_chain(path)
         except (ValueError, ssl.SSLError):
-            raise OSError(f"{path} is damaged; delete it, and give all machines the new invitation") from None
+            raise as_refusal(
+                OSError(f"{path} is damaged; delete it, and give all machines the new invitation")
+            ) from None
         return cls(context, certificate.fingerprint(hashes.SHA256()), bytes.fromhex(secret.decode()))
 
 

@@ -8,6 +8,8 @@ import ipaddress
 import re
 from dataclasses import dataclass, field, replace
 
+from lightning_dopt_command import RefusalError
+
 VARIABLE = "DOPT_INVITATION"
 SCHEME = "dopt"
 PREFIX = "dopt1"
@@ -32,9 +34,9 @@ class Invitation:
 
     def __post_init__(self) -> None:
         if not _is_host(self.host) or not 0 < self.port < 65536:
-            raise ValueError("an address must be HOST:PORT, with a name or an IP address, and a port from 1 to 65535")
+            raise RefusalError("an address must be HOST:PORT, with a name or an IP address, and a port from 1 to 65535")
         if len(self.fingerprint) != _HASH_BYTES or len(self.secret) != SECRET_BYTES:
-            raise ValueError(f"an invitation needs a hash of {_HASH_BYTES} bytes and a secret of {SECRET_BYTES}")
+            raise RefusalError(f"an invitation needs a hash of {_HASH_BYTES} bytes and a secret of {SECRET_BYTES}")
 
     @classmethod
     def parse(cls, word: str) -> Invitation:
@@ -45,7 +47,7 @@ class Invitation:
         """
         word = word.strip()
         if not word.startswith(PREFIX):
-            raise ValueError(
+            raise RefusalError(
                 f"this is no invitation; copy the word that `dopt host` prints, which begins with {PREFIX}"
             )
         letters = word.removeprefix(PREFIX)
@@ -57,7 +59,7 @@ class Invitation:
         except ValueError:
             invitation = None
         if invitation is None or invitation.word != word:  # compares the checksum
-            raise ValueError("the invitation is mistyped or cut short; copy the whole word that `dopt host` prints")
+            raise RefusalError("the invitation is mistyped or cut short; copy the whole word that `dopt host` prints")
         return invitation
 
     @property

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from lightning_dopt_command import as_refusal
+
 from . import wire
 from .gate import Gate
 from .tls import Tls
@@ -76,10 +78,14 @@ def listen(bind: str, port: int) -> socket.socket:
         return socket.create_server((bind, port), family=family, backlog=STRANGERS, dualstack_ipv6=both)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise OSError(f"port {port} is in use; end the program that has it, or take another --port") from error
+            raise as_refusal(
+                OSError(f"port {port} is in use; end the program that has it, or take another --port")
+            ) from error
         if error.errno == errno.EACCES:
-            raise OSError(f"this user may not open port {port}; take a --port above 1023") from error
-        raise OSError(f"cannot listen on {bind!r}, port {port}; take an address of this machine ({error})") from error
+            raise as_refusal(OSError(f"this user may not open port {port}; take a --port above 1023")) from error
+        raise as_refusal(
+            OSError(f"cannot listen on {bind!r}, port {port}; take an address of this machine ({error})")
+        ) from error
 
 
 class Listener:

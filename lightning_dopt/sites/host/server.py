@@ -18,6 +18,8 @@ from pathlib import Path
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from lightning_dopt_command import as_refusal
+
 from ..log import STOP
 from . import wire
 from .handlers import Handlers
@@ -79,7 +81,7 @@ class Host:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise OSError(f"another host serves {self.folder}; end it, or take another --dir") from None
+                raise as_refusal(OSError(f"another host serves {self.folder}; end it, or take another --dir")) from None
             self._identity = identity = Identity.of(self.folder)
             port = stack.enter_context(listen(self._bind, self.port))
             self.port = port.getsockname()[1]

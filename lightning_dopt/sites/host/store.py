@@ -7,6 +7,8 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+from lightning_dopt_command import RefusalError, as_refusal
+
 from ..stores import RefusedError, Store
 from . import wire
 from .dialer import proxy_for
@@ -34,7 +36,7 @@ class HostStore(Store):
 
     def __init__(self, invitation: Invitation, name: str = "", *, congestion: str = wire.BBR) -> None:
         if name and not wire.NAME.fullmatch(name):
-            raise ValueError(f"the machine's name {name!r} must have 1 to 80 letters, digits, '.', '_' and '-'")
+            raise RefusalError(f"the machine's name {name!r} must have 1 to 80 letters, digits, '.', '_' and '-'")
         self.url = invitation.url
         self._settings = invitation, proxy_for(invitation), name, congestion
         self._link: Link | None = None
@@ -141,7 +143,9 @@ class HostStore(Store):
 
     def _require_run(self, link: Link) -> None:
         if self.witness is not None and self.witness not in link.mirror.index.entries:
-            raise OSError(f"{self.url}: the host no longer has {self.witness}; start it with the folder of this run")
+            raise as_refusal(
+                OSError(f"{self.url}: the host no longer has {self.witness}; start it with the folder of this run")
+            )
 
     def _check(self, key: str) -> None:
         if not wire.is_key(key):

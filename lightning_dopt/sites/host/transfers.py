@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 from aiohttp import ClientResponse
 
+from lightning_dopt_command import as_refusal
+
 from ..client import each
 from ..stores import RefusedError
 from . import wire
@@ -116,7 +118,7 @@ class Transfers:
                 fruitless = 0 if arrived.count > most else fruitless + 1
                 most = max(most, arrived.count)
                 if fruitless > FRUITLESS:
-                    raise failure or OSError(f"the host does not keep the upload of {key}")
+                    raise failure or as_refusal(OSError(f"the host does not keep the upload of {key}"))
             failure = await _all(send, arrived.missing(len(data), self._part(len(data), self._link.congestion)))
             if written is not None:
                 return written

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt.checkpoints._private_loops import validation_due
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
@@ -129,7 +130,7 @@ class AsyncStrategy(ReplicaStrategy):
                 self._switch(self.exchange.stop)
         # After the exchange has stopped, so that every rank raises this error and none that of a lost connection.
         if self._changes is not None and self.fitting and self._begun and self._changes.trained:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}: other parameters are trainable now than when training began, which ranks without a common "
                 "step cannot follow; freeze and unfreeze layers with DiLoCoStrategy or GossipStrategy"
             )

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, rank_zero_warn
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
@@ -98,7 +99,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         check_choice(name, "momentum", momentum, ("none", "acid", "dadao"))
         self.rate = rate if rate is None else check_float(name, "rate", rate, 0.0, open_low=True)
         if rate is not None and momentum == "dadao":
-            raise ValueError(f"{name}(rate={rate!r}): DADAO computes it from the topology; leave it out")
+            raise RefusalError(f"{name}(rate={rate!r}): DADAO computes it from the topology; leave it out")
         self.max_ahead = check_int(name, "max_ahead", max_ahead, 1)
         self.seed = check_int(name, "seed", seed, 0)
         self._constants = (0.0, 0.0)
@@ -139,7 +140,7 @@ class AsyncGossipStrategy(AsyncStrategy):
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """See :meth:`AsyncStrategy.optimizer_step`; with DADAO the learning rate must be that of the start."""
         if self.momentum == "dadao" and (found := _constants(self.optimizers)) != self._constants:
-            raise ValueError(
+            raise RefusalError(
                 f"AsyncGossipStrategy(momentum='dadao'): (lr, weight_decay) changed from {self._constants} to {found}; "
                 "DADAO needs constant ones, so remove the learning rate schedule"
             )
@@ -159,13 +160,13 @@ def _constants(optimizers: Sequence[Optimizer]) -> tuple[float, float]:
     plain = len(optimizers) == 1 and type(optimizers[0]) is torch.optim.SGD
     values = {(float(g["lr"]), float(g.get("weight_decay", 0.0))) for g in groups}
     if not plain or len(values) > 1 or any(g["momentum"] or g["maximize"] for g in groups):
-        raise ValueError(
+        raise RefusalError(
             "AsyncGossipStrategy(momentum='dadao'): needs one torch.optim.SGD(lr=..., weight_decay=...) without momentum, the same "
             "for all parameters; 'a2cid2' takes any optimizer"
         )
     ((lr, decay),) = values
     if not 0 < decay <= 0.25 / lr:
-        raise ValueError(
+        raise RefusalError(
             f"AsyncGossipStrategy(momentum='dadao'): SGD(lr={lr:g}, weight_decay={decay:g}) must have a weight_decay above 0 and "
             "at most 1 / (4 lr); it makes a convex loss strongly convex, and DADAO trains no others ('a2cid2' does)"
         )

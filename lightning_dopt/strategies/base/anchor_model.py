@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 
@@ -18,7 +19,7 @@ def check_anchors(owner: str, plan: Plan) -> None:
         ValueError: the plan has no anchors.
     """
     if not has_anchors(plan):
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(evaluate='anchor'): needs a plan that sends changes of the parameters to all ranks, such as slow_link or "
             "diloco; use evaluate='consensus'"
         )

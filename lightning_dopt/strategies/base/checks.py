@@ -20,6 +20,7 @@ from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_f
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.spreading import may_spread, spreader
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Callback,
     LightningModule,
@@ -43,7 +44,7 @@ def refuse_hosted_run(owner: str) -> None:
         ValueError: one of them has started this process.
     """
     if os.environ.get(LAUNCHER_FOLDER):
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: cannot join the run of `dopt host` or `dopt join`, so this machine would train alone; "
             'take strategy="slow_link", or SiteStrategy(plan=...)'
         )
@@ -79,7 +80,7 @@ def refuse_unequal_ranks(options: str, module: Any, facts: dict[str, Any] | None
         for what, one, other in zip(texts, all_texts[0], theirs, strict=True):
             if one != other:
                 here, there = _difference(one, other)
-                raise ValueError(
+                raise RefusalError(
                     f"ranks 0 and {rank} have different {what}, {here} and {there}: "
                     "start all with the same code and configuration"
                 )
@@ -102,7 +103,9 @@ def refuse_unequal_names(names: list[str], size: int) -> None:
     all_names = plain.all_gather(names)
     for rank, theirs in enumerate(all_names):
         for name in sorted(set(theirs) ^ set(all_names[0])):
-            raise ValueError(f"ranks 0 and {rank} train different parameters: {name!r} is trained on one of them only")
+            raise RefusalError(
+                f"ranks 0 and {rank} train different parameters: {name!r} is trained on one of them only"
+            )
 
 
 def refuse_unequal_loaders(batches: float, size: int) -> None:
@@ -113,7 +116,7 @@ def refuse_unequal_loaders(batches: float, size: int) -> None:
     """
     all_batches = plain.all_gather(batches)
     if len(set(all_batches)) > 1:
-        raise ValueError(
+        raise RefusalError(
             f"ranks have unequal numbers of training batches, {all_batches}: ranks with more would wait for ever. "
             f"Set limit_train_batches={min(all_batches)} on all ranks, or train on all the data with {HOST_AND_JOIN}"
         )
@@ -148,11 +151,11 @@ def check_late_steps(leave_out: int, module: LightningModule, trainer: Any) -> N
         ValueError: manual optimization, or loss scaling.
     """
     if not module.automatic_optimization:
-        raise ValueError(
+        raise RefusalError(
             f"leave_out={leave_out}: late ranks skip calls of training_step, which needs automatic optimization"
         )
     if getattr(trainer.precision_plugin, "scaler", None) is not None:
-        raise ValueError(
+        raise RefusalError(
             "Trainer(precision='16-mixed'): late gradients have another scale; with leave_out use 'bf16-mixed'"
         )
 
@@ -220,7 +223,7 @@ def refuse_schedulers(plan: Plan, schedulers: list[Any]) -> None:
     reading = [sync.when for sync in plan if sync.when.reads_lr]
     for config in schedulers:
         if reading and getattr(config, "reduce_on_plateau", False):
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(when={reading[0]!r}): {type(config.scheduler).__name__} follows a metric, so that ranks may disagree on the "
                 "learning rate and wait for each other for ever; use a schedule of the step"
             )
@@ -240,7 +243,7 @@ def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
             continue
         lr, peak = float(group["lr"]), max(float(group.get("initial_lr", 0.0)), float(group.get("max_lr", 0.0)))
         if lr < peak:
-            raise ValueError(
+            raise RefusalError(
                 f"Sync(when={when!r}): the learning rate begins at {lr:g}, below {peak:g}, which makes the first round the "
                 "longest; set warmup to the number of steps in which it rises"
             )
@@ -266,7 +269,7 @@ def refuse_unmeasured_errors(plan: Plan, callbacks: list[Any]) -> None:
         (s.combine for s in plan if isinstance(s.combine, Contribution) and s.combine.errors != "none"), None
     )
     if combine is not None and not any(getattr(c, "measures_client_errors", False) for c in callbacks):
-        raise ValueError(f"{combine!r}: nothing measures errors, add callbacks.ClientErrors() to the Trainer")
+        raise RefusalError(f"{combine!r}: nothing measures errors, add callbacks.ClientErrors() to the Trainer")
 
 
 def check_momentum(plan: Plan, inner: list[Optimizer]) -> None:
@@ -280,7 +283,7 @@ def check_momentum(plan: Plan, inner: list[Optimizer]) -> None:
         return
     for optimizer in inner:
         if any(group.get("momentum", 0) for group in optimizer.param_groups):
-            raise ValueError(
+            raise RefusalError(
                 f"{memory!r} with {type(optimizer).__name__}(momentum=...): momentum would be applied twice; use an optimizer "
                 "without momentum"
             )
@@ -307,7 +310,7 @@ def check_rows(plan: Plan, inner: list[Optimizer]) -> None:
             whole = len(gradients) > 1 and ("sample" not in group or group["rank"] >= max(sides, default=0))
             same = [group.get(key) for key in ("rank", "every", "sample")] == [codec.rank, codec.every, "top"]
             if sides and not (same or whole):
-                raise ValueError(
+                raise RefusalError(
                     f"{codec!r} with {type(optimizer).__name__}: needs optim.Grass(rank={codec.rank}, every={codec.every}, "
                     "sample='top'), which trains the rows that are sent; for other optimizers use ErrorFeedback(GrassRows(...))"
                 )
@@ -325,7 +328,7 @@ def refuse_optimizers(plan: Plan, inner: list[Optimizer]) -> None:
         for correction in plan.corrections:
             advice = correction.suits(momentum, adaptive)
             if advice is not None:
-                raise ValueError(f"{advice}; the inner optimizer is {type(optimizer).__name__}")
+                raise RefusalError(f"{advice}; the inner optimizer is {type(optimizer).__name__}")
 
 
 def check_directions(plan: Plan, inner: list[Optimizer], clipping: str, scaling: str) -> None:
@@ -339,11 +342,11 @@ def check_directions(plan: Plan, inner: list[Optimizer], clipping: str, scaling:
         return
     advice = "clip each rank's gradient before it is sent, with the option clip of the plan or ClipLocal(...)"
     if clipping:
-        raise ValueError(f"{clipping}: would clip the steps of {name}; {advice}")
+        raise RefusalError(f"{clipping}: would clip the steps of {name}; {advice}")
     if scaling:
-        raise ValueError(f"{scaling}: {name} needs gradients without a loss scale, use 'bf16-mixed'")
+        raise RefusalError(f"{scaling}: {name} needs gradients without a loss scale, use 'bf16-mixed'")
     if any(isinstance(optimizer, RandomScaling) for optimizer in inner):
-        raise ValueError(
+        raise RefusalError(
             f"RandomScaling: {name} takes the steps, so their length would not change; use the optimizer in it"
         )
     rank_zero_info(

@@ -16,6 +16,7 @@ from lightning_dopt.comm import ProcessGroupWorld, outside
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.links import OnLostPeer
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
 from lightning_dopt.strategies.base import ray_train
@@ -65,7 +66,7 @@ class Collectives(BaseStrategy, DDPStrategy):
             ray_train.adapt(self)
         super().set_world_ranks()
         if self._start_method == "popen" and hasattr(sys, "ps1"):  # as Lightning asks, which would advise another one
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(start_method='popen'): a notebook cannot be started again as a script; use "
                 "start_method='fork', or a name with '_notebook' behind it, such as strategy='diloco_notebook'"
             )
@@ -143,7 +144,7 @@ class Collectives(BaseStrategy, DDPStrategy):
         """
         if self._survivors is not None:
             if sync_grads:
-                raise ValueError("all_gather(sync_grads=True): no gradients with on_lost_peer='continue'; use False")
+                raise RefusalError("all_gather(sync_grads=True): no gradients with on_lost_peer='continue'; use False")
             return self._survivors.all_gather(tensor)
         return super().all_gather(tensor, group, sync_grads)
 

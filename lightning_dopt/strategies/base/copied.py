@@ -15,6 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt._utils.tensors import at_least_float32
 from lightning_dopt.checkpoints.rng import same_random_numbers
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DummyLogger, LightningModule, Trainer, _private
 
 _DROPOUT = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropout)
@@ -37,7 +38,7 @@ def copied(
         copy: Any = deepcopy(module, {id(each): each for each in shared})  # the memo keeps these from being copied
     except Exception as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
-        raise ValueError(f"{owner}: cannot copy {type(module).__name__} ({reason})") from error
+        raise RefusalError(f"{owner}: cannot copy {type(module).__name__} ({reason})") from error
     if compiled:  # compiled functions have no second derivative
         _private.uncompile_copy(copy)
     for part in copy.modules():

@@ -17,6 +17,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.engine.placement import Offload
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
 from lightning_dopt.outer import roles_of
@@ -109,7 +110,7 @@ class LoopDriver:
         known = {id(p) for p in self.index.trainable.values()}
         groups = (group for optimizer in self.index.optimizers for group in optimizer.param_groups)
         if any(p.requires_grad and id(p) not in known for group in groups for p in group["params"]):
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}: other parameters are trainable than at the start, and the plan would not synchronize them; train "
                 "each phase in a fit of its own"
             )
@@ -142,7 +143,7 @@ class LoopDriver:
         """
         engine, position = self.engine, self.position(optimizer)
         if position == self.index.clock and not self.automatic and not engine.begun:
-            raise ValueError(
+            raise RefusalError(
                 "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
             )
         closure = self.writes.before_update(closure)

@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Trainer
 
 
@@ -27,14 +28,14 @@ def facts_of(*owners: Any) -> dict[str, Any]:
             continue
         method, given = f"{type(owner).__name__}.shared_facts()", owner.shared_facts()
         if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
-            raise ValueError(f"{method} must return a mapping of names to JSON values")
+            raise RefusalError(f"{method} must return a mapping of names to JSON values")
         for name, value in given.items():
             try:
                 plain = json.loads(json.dumps(value, allow_nan=False))
             except (TypeError, ValueError) as error:
-                raise ValueError(f"{method}: {name!r} must be a JSON value: {error}") from error
+                raise RefusalError(f"{method}: {name!r} must be a JSON value: {error}") from error
             if facts.setdefault(name, plain) != plain:
-                raise ValueError(f"{method}: the module has another value for {name!r}; give the two facts two names")
+                raise RefusalError(f"{method}: the module has another value for {name!r}; give the two facts two names")
     return facts
 
 
@@ -49,6 +50,6 @@ def refuse_unequal_facts(who: str, one: Mapping[str, Any], other: Mapping[str, A
         if texts[0] != texts[1]:
             first = max(len(os.path.commonprefix(texts)) - 30, 0)  # noqa: RUF071  they are no paths
             here, there = ("..." * (first > 0) + t[first : first + 80] + "..." * (len(t) > first + 80) for t in texts)
-            raise ValueError(
+            raise RefusalError(
                 f"{who} differ in {name!r} of shared_facts(), {here} and {there}: give all the same data and configuration"
             )

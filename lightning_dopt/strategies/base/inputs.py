@@ -16,6 +16,7 @@ from lightning_dopt.checkpoints.rng import portable_state, rng_state, set_portab
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.errors import RefusalError
 
 
 def checksum(value: Any) -> int:
@@ -60,7 +61,7 @@ def agree_on_inputs(
     other_batch, other_random = (largest[:2] != ~largest[2:]).tolist()
     first = dist.get_rank() - group.rank
     if other_batch:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: ranks {first} to {first + group.size - 1} share {shared}, but have different batches; "
             "let Lightning add the sampler, or give yours strategy.distributed_sampler_kwargs"
         )

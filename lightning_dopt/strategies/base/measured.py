@@ -14,6 +14,7 @@ from torchmetrics import Metric
 from lightning_dopt._utils.patch import kept_buffers, kept_modes, patched
 from lightning_dopt._utils.random import forked_random
 from lightning_dopt._utils.tensors import tensors
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 
 
@@ -33,7 +34,7 @@ def measured(trainer: Trainer, module: LightningModule, metric: str, batches: in
         ValueError: there are no validation data, or ``validation_step`` does not log this name.
     """
     if not trainer.val_dataloaders:
-        raise ValueError(f"{owner}(metric={metric!r}): needs validation data")
+        raise RefusalError(f"{owner}(metric={metric!r}): needs validation data")
     total, count = torch.zeros((), dtype=torch.float64), 0.0
     with _captured(module) as logged:
         for index, loader in enumerate(_loaders(trainer)):
@@ -43,7 +44,7 @@ def measured(trainer: Trainer, module: LightningModule, metric: str, batches: in
                 logged.clear()
                 _step(trainer, batch, k, index)
                 if metric not in logged:
-                    raise ValueError(
+                    raise RefusalError(
                         f"{owner}(metric={metric!r}): validation_step does not log this name; it logs {sorted(logged)}"
                     )
                 value, size = logged[metric]

@@ -14,6 +14,7 @@ from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
 
 
@@ -95,7 +96,7 @@ def check_step_seconds(owner: str, seconds: float | None, link: Link | None) -> 
     if seconds is None:
         return None
     if link is None:
-        raise ValueError(f"{owner}(link_step_seconds={seconds!r}): sets a clock that only link=Link(...) starts")
+        raise RefusalError(f"{owner}(link_step_seconds={seconds!r}): sets a clock that only link=Link(...) starts")
     return check_float(owner, "link_step_seconds", seconds, 0.0)
 
 

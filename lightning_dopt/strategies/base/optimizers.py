@@ -17,6 +17,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.inner import state_tensor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
 State = dict[Tensor, Any]
@@ -44,11 +45,13 @@ class OptimizerIndex:
         self.optimizers = optimizers
         self.clock = clock
         if not self.trainable:
-            raise ValueError("the module has no trainable parameters")
+            raise RefusalError("the module has no trainable parameters")
         if optimizers and clock >= len(optimizers):
-            raise ValueError(f"clock={clock}: configure_optimizers returned {len(optimizers)} optimizer(s)")
+            raise RefusalError(f"clock={clock}: configure_optimizers returned {len(optimizers)} optimizer(s)")
         if any(isinstance(o, LBFGS) for o in optimizers):
-            raise ValueError("LBFGS evaluates the loss a different number of times on each rank; use another optimizer")
+            raise RefusalError(
+                "LBFGS evaluates the loss a different number of times on each rank; use another optimizer"
+            )
         self._replace_stale()
         # Indices of groups, not the groups themselves: restoring an optimizer replaces them.
         self._places = {id(p): (o, k) for o in optimizers for k, g in enumerate(o.param_groups) for p in g["params"]}
@@ -67,7 +70,7 @@ class OptimizerIndex:
             if not stale:
                 continue
             if len(self.optimizers) > 1 or len(optimizer.param_groups) > 1 or optimizer.state:
-                raise ValueError(
+                raise RefusalError(
                     f"{type(optimizer).__name__} holds {len(stale)} parameters that are no longer part of the module: layers were "
                     "replaced after it was made; make the optimizer in configure_optimizers"
                 )
@@ -82,7 +85,7 @@ class OptimizerIndex:
         for group in self.groups:
             twice = seen & set(group)
             if twice:
-                raise ValueError(f"parameter {min(twice)!r} belongs to two optimizers; give each parameter to one")
+                raise RefusalError(f"parameter {min(twice)!r} belongs to two optimizers; give each parameter to one")
             seen |= set(group)
 
     @property

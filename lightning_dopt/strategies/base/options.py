@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from lightning_dopt.errors import RefusalError
+
 T = TypeVar("T", bound="KnownOptions")
 
 
@@ -79,6 +81,6 @@ def check_backend(owner: str, backends: str | None) -> None:
         if not dist.is_backend_available(backend.rpartition(":")[2]):
             known = [b for b in dist.Backend.backend_list if b not in ("undefined", "fake")]
             here = ", ".join(b for b in known if dist.is_backend_available(b))
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}(process_group_backend={backends!r}): must be None or of what this torch has: {here}"
             )

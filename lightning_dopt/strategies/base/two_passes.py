@@ -11,6 +11,7 @@ from torch import nn
 from lightning_dopt._utils.patch import ignore, kept_buffers, patched
 from lightning_dopt._utils.random import random_state, set_random_state
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 
 
@@ -26,17 +27,17 @@ def check_two_passes(engine: Engine, module: LightningModule, trainer: Trainer) 
     if name is None:
         return
     if not module.automatic_optimization:
-        raise ValueError(f"{name}: the second pass repeats training_step, which needs automatic optimization")
+        raise RefusalError(f"{name}: the second pass repeats training_step, which needs automatic optimization")
     if trainer.accumulate_grad_batches != 1:
-        raise ValueError(
+        raise RefusalError(
             f"Trainer(accumulate_grad_batches={trainer.accumulate_grad_batches}): {name} takes both passes on one batch, use 1"
         )
     if getattr(trainer.precision_plugin, "scaler", None) is None:
         return
     if engine.between:
-        raise ValueError(f"Trainer(precision='16-mixed'): {name} sends unscaled gradients, use 'bf16-mixed'")
+        raise RefusalError(f"Trainer(precision='16-mixed'): {name} sends unscaled gradients, use 'bf16-mixed'")
     if any(bound.compares_passes for bound in engine.corrections):
-        raise ValueError(
+        raise RefusalError(
             f"Trainer(precision='16-mixed'): {name} needs gradients without a loss scale, use 'bf16-mixed'"
         )
 

@@ -19,6 +19,7 @@ from lightning_dopt.comm import SyncError, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import distinct
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.strategy import BaseStrategy
@@ -58,9 +59,9 @@ class WholeModel(BaseStrategy):
         """
         module, name = self.lightning_module, f"{type(self).__name__}.whole_model()"
         if module is None:
-            raise ValueError(f"{name}: the Trainer has no module yet; call it in a hook, or after fit")
+            raise RefusalError(f"{name}: the Trainer has no module yet; call it in a hook, or after fit")
         if self._trains:
-            raise ValueError(f"{name}: its weights would get no gradient in training_step; call it in a hook")
+            raise RefusalError(f"{name}: its weights would get no gradient in training_step; call it in a hook")
         if self._is_whole or not dist.is_initialized() or not self._is_spread():
             yield module
             return
@@ -88,7 +89,7 @@ class WholeModel(BaseStrategy):
 
     def _refuse_within_whole_model(self) -> None:
         if self._is_whole:
-            raise ValueError(f"{type(self).__name__}.whole_model(): save checkpoints after the block, not within it")
+            raise RefusalError(f"{type(self).__name__}.whole_model(): save checkpoints after the block, not within it")
 
     @abstractmethod
     def _is_spread(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
 
 
@@ -40,7 +41,7 @@ class BilevelModule(LightningModule):
     @automatic_optimization.setter
     def automatic_optimization(self, value: bool) -> None:
         if value:
-            raise ValueError(f"{type(self).__name__}(automatic_optimization=True): the strategy calls the optimizers")
+            raise RefusalError(f"{type(self).__name__}(automatic_optimization=True): the strategy calls the optimizers")
 
     @abstractmethod
     def upper_loss(self, batch: Any) -> Tensor:
@@ -67,7 +68,7 @@ class BilevelModule(LightningModule):
         """
         if not isinstance(batch, Mapping) or not {"lower", "upper"} <= set(batch):
             got = f"a mapping with {sorted(map(str, batch))}" if isinstance(batch, Mapping) else type(batch).__name__
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}: a batch must have 'lower' and 'upper', got {got}; return both loaders from "
                 "train_dataloader, or override level_batches"
             )
@@ -91,7 +92,7 @@ class BilevelModule(LightningModule):
         """
         step = getattr(self.trainer.strategy, "bilevel_step", None)
         if step is None:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}: has two levels, which {type(self.trainer.strategy).__name__} cannot train; use "
                 "strategy='dsoba' or 'sparkle', on one device, too"
             )

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -89,7 +90,9 @@ class BilevelStrategy(ReplicaStrategy):
         precision_plugin: Precision | None = None,
     ) -> None:
         if not isinstance(plan, BilevelPlan):
-            raise ValueError(f"{type(self).__name__}(plan={plan!r}): must be a BilevelPlan, such as bilevel.sparkle()")
+            raise RefusalError(
+                f"{type(self).__name__}(plan={plan!r}): must be a BilevelPlan, such as bilevel.sparkle()"
+            )
         super().__init__(
             plan=plan,
             evaluate=evaluate,
@@ -115,14 +118,14 @@ class BilevelStrategy(ReplicaStrategy):
         """Create the optimizers, and refuse a module without two levels."""
         module, name = self.lightning_module, type(self).__name__
         if not isinstance(module, BilevelModule):
-            raise ValueError(f"{name}: needs a BilevelModule with two losses, got {type(module).__name__}")
+            raise RefusalError(f"{name}: needs a BilevelModule with two losses, got {type(module).__name__}")
         if getattr(self.precision_plugin, "scaler", None) is not None:
-            raise ValueError("Trainer(precision='16-mixed'): second derivatives and differences need unscaled losses")
+            raise RefusalError("Trainer(precision='16-mixed'): second derivatives and differences need unscaled losses")
         levels = module_levels(module)
         super().setup_optimizers(trainer)
         if trainer.state.fn == TrainerFn.FITTING:
             if any(isinstance(config.scheduler, ReduceLROnPlateau) for config in self.lr_scheduler_configs):
-                raise ValueError(
+                raise RefusalError(
                     f"{name}: ReduceLROnPlateau follows a metric, which steps do not have; use another scheduler"
                 )
             _check_optimizers(name, [_private.unwrap_optimizer(o) for o in self.optimizers], levels)
@@ -306,7 +309,7 @@ def module_levels(module: BilevelModule) -> tuple[dict[str, Tensor], dict[str, T
     check_levels(lower, upper)
     lost = [n for n, p in module.named_parameters() if p.requires_grad and n not in lower and n not in upper]
     if lost:
-        raise ValueError(
+        raise RefusalError(
             f"{type(module).__name__}: parameter {lost[0]!r} belongs to no level; add it to one, or freeze it"
         )
     return lower, upper
@@ -318,7 +321,7 @@ def _named(
     wanted = {id(p) for p in parameters}
     strange = wanted - set(names)
     if strange:
-        raise ValueError(
+        raise RefusalError(
             f"{type(module).__name__}: {level}_parameters gives {len(strange)} tensor(s) that are no parameters of the module"
         )
     return {n: p for n, p in module.named_parameters() if id(p) in wanted and p.requires_grad}
@@ -331,13 +334,13 @@ def _check_optimizers(owner: str, optimizers: list[Any], levels: tuple[dict[str,
         ValueError: there are others.
     """
     if len(optimizers) != 2:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: configure_optimizers must return two optimizers, lower then upper, got {len(optimizers)}"
         )
     for level, optimizer, parameters in zip(("lower", "upper"), optimizers, levels, strict=True):
         held = {id(p) for g in optimizer.param_groups for p in g["params"] if p.requires_grad}
         if held != {id(p) for p in parameters.values()}:
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}: the {'first' if level == 'lower' else 'second'} optimizer must hold exactly the {len(parameters)} "
                 f"{level} parameters (configure_optimizers returns lower, then upper)"
             )

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from lightning_dopt.engine.equal import same_but_for_rounding
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.weights import WeightSwap
@@ -89,7 +90,7 @@ class BetweenBatches(Callback):
         if engine.step == self.ticked:
             return
         if engine.step > self.ticked + 1:
-            raise ValueError(
+            raise RefusalError(
                 f"{self.owner}: needs at most one step of the clock optimizer per training_step, because rounds "
                 "end between batches"
             )

@@ -21,6 +21,7 @@ from lightning_dopt.checkpoints.rng import rng_state
 from lightning_dopt.comm import ProcessGroupWorld, SyncError
 from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -136,16 +137,16 @@ class ElasticStrategy(ReplicaStrategy):
         self.workers = check_int(name, "workers", _number(name, "workers", workers, WORKERS), 1)
         self.worker = check_int(name, "worker", _number(name, "worker", worker, WORKER), 0)
         if self.worker >= self.workers:
-            raise ValueError(f"{name}(worker={self.worker}, workers={self.workers}): workers are numbered from 0")
+            raise RefusalError(f"{name}(worker={self.worker}, workers={self.workers}): workers are numbered from 0")
         address = lighthouse if lighthouse is not None else os.environ.get(LIGHTHOUSE, "")
         if not address:
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(lighthouse=...): where is it? Give its address, set {LIGHTHOUSE}, or use `dopt workers`"
             )
         self.lighthouse = address
         self.min_workers = check_int(name, "min_workers", min_workers, 1)
         if self.min_workers > self.workers:
-            raise ValueError(f"{name}(min_workers={min_workers}): there are only {self.workers} workers")
+            raise RefusalError(f"{name}(min_workers={min_workers}): there are only {self.workers} workers")
         self.on_missed_round: Missed = check_choice(name, "on_missed_round", on_missed_round, ("keep", "restore"))  # type: ignore[assignment]
         self.joiner_optimizer = check_choice(name, "joiner_optimizer", joiner_optimizer, ("peer", "fresh"))
         self.start_timeout = check_duration(name, "start_timeout", start_timeout)
@@ -181,7 +182,7 @@ class ElasticStrategy(ReplicaStrategy):
         """See :class:`ReplicaStrategy`; more than one process per Trainer is refused."""
         size = self.num_nodes * self.num_processes
         if size != 1:
-            raise ValueError(
+            raise RefusalError(
                 f"Trainer(strategy={type(self).__name__}, ...): has {size} processes; every worker is a separate run, with "
                 "devices=1 and num_nodes=1, started by `dopt workers`"
             )
@@ -244,7 +245,7 @@ class ElasticStrategy(ReplicaStrategy):
         assert self.engine is not None
         self._begun, anchored = True, None if self._trainer.ckpt_path else self._anchored
         if anchored is not None and digests(self.engine.parameters.values()) != anchored:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}: a hook has written the weights after the workers agreed on their start; load them in "
                 "__init__, setup or configure_model"
             )
@@ -445,5 +446,5 @@ def _number(owner: str, name: str, given: int | None, variable: str) -> int:
         return given
     text = os.environ.get(variable, "")
     if not text.isdigit():
-        raise ValueError(f"{owner}({name}=...): give it, set {variable}, or use `dopt workers`")
+        raise RefusalError(f"{owner}({name}=...): give it, set {variable}, or use `dopt workers`")
     return int(text)

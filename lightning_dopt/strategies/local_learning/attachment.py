@@ -14,6 +14,7 @@ from torchmetrics import Metric
 
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.runtime import Replay
@@ -48,7 +49,7 @@ def attached(module: LightningModule, heads: Heads) -> Undo:
             module._modules[Heads.NAME] = heads
         for optimizer in _optimizers(made):
             if isinstance(optimizer, LBFGS):
-                raise ValueError("local learning: LBFGS needs one loss; use another optimizer")
+                raise RefusalError("local learning: LBFGS needs one loss; use another optimizer")
             optimizer.param_groups[-1]["params"].extend(heads.parameters())
         return made
 

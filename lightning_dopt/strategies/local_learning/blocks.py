@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.part import as_part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.local_learning.layers import Layer, layers_of
 from lightning_dopt.strategies.local_learning.rules import LocalRule
@@ -61,7 +62,7 @@ class LocalBlocks:
             ValueError: The rule needs something from later blocks.
         """
         if not self.rule.forward_only:
-            raise ValueError(
+            raise RefusalError(
                 f"LocalBlocks(rule={self.rule!r}): needs later blocks; stages can learn by AugLocal() only"
             )
         return [*map(StageWithHead, self.blocks, self.heads), self.blocks[-1]]
@@ -96,7 +97,7 @@ def _starts(network: nn.Module, cuts: int | Sequence[int | str], example: Tensor
         return starts, layers_of(network, example, starts)
     layers = layers_of(network, example)
     if check_int("LocalBlocks", "cuts", cuts, 1) > len(layers):
-        raise ValueError(f"LocalBlocks(cuts={cuts}): the network has only {len(layers)} layers")
+        raise RefusalError(f"LocalBlocks(cuts={cuts}): the network has only {len(layers)} layers")
     return [layers[k].name for k in balanced([layer.saved for layer in layers], cuts)], layers
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.local_learning.layers import Layer, Shape
 
 
@@ -57,7 +58,7 @@ class Adapter(nn.Module):
     def __init__(self, shape: Shape, expects: Shape) -> None:
         super().__init__()
         if len(expects) not in (1, len(shape)) or not 1 <= len(shape) <= 4:
-            raise ValueError(f"AuxiliaryHead: cannot map activations of shape {shape} to {expects}")
+            raise RefusalError(f"AuxiliaryHead: cannot map activations of shape {shape} to {expects}")
         self.last = len(shape) == 2 or (len(shape) == 3 and shape[0] == shape[1] != shape[2])
         positions, wanted = (shape[:-1], expects[:-1]) if self.last else (shape[1:], expects[1:])
         self.size = wanted if positions != wanted else None

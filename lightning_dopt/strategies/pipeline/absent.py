@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.whole import WAY, tensors_of
 
 _DESCRIBE = frozenset(
@@ -63,7 +64,7 @@ class Absent(Tensor):
                 if name in ("__repr__", "__format__"):
                     return f"<'{first.model_name}' of shape {tuple(first.shape)}, on another rank>"
         absent = next(leaf for leaf in tree_leaves((args, kwargs)) if is_absent(leaf))
-        raise ValueError(
+        raise RefusalError(
             f"PipelineStrategy: '{absent.model_name}' is on another rank; put code that needs all weights into {WAY}; in place of "
             "a penalty on weights in training_step take the optimizer's weight_decay"
         )
@@ -94,7 +95,7 @@ def _mind_gradient(name: str, frame: FrameType | None) -> None:
         callers.append(frame.f_locals.get("hook_name", caller) if caller.startswith("_call_") else caller)
         frame = frame.f_back
     if "clip_grad_norm_" in callers:
-        raise ValueError(
+        raise RefusalError(
             f"PipelineStrategy: the gradient of '{name}' is on another rank; clip with Trainer(gradient_clip_val=...), which takes "
             "the norm over all stages"
         )
@@ -137,7 +138,7 @@ def explained() -> Iterator[None]:
         found = re.search(r"PipelineStrategy: '[^']*' is on another rank.*?weight_decay", str(error))
         if found is None or not str(error).startswith("Error(s) in loading"):
             raise
-        raise ValueError(found[0]) from error
+        raise RefusalError(found[0]) from error
 
 
 @contextmanager

@@ -11,6 +11,7 @@ import torch
 from torch.optim import LBFGS, Optimizer
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes.devices import refuse_devices
@@ -66,20 +67,20 @@ def check_options(options: PipelineOptions) -> None:
     if o.pipeline_size is not None:
         check_int(NAME, "pipeline_size", o.pipeline_size, 1)
     if o.balance == "time" and o.split is not None:
-        raise ValueError(f"{NAME}(balance='time', split={o.split!r}): only split=None makes stages even")
+        raise RefusalError(f"{NAME}(balance='time', split={o.split!r}): only split=None makes stages even")
     if isinstance(o.split, str) or not all(isinstance(entry, (int, str)) for entry in o.split or ()):
-        raise ValueError(f"{NAME}(split={o.split!r}): must be a list of indices or names, or None")
+        raise RefusalError(f"{NAME}(split={o.split!r}): must be a list of indices or names, or None")
     for option, link in (("activation_link", o.activation_link), ("gradient_link", o.gradient_link)):
         if link is not None and not isinstance(link, Link):
-            raise ValueError(f"{NAME}({option}={link!r}): must be a link such as Direct(codec), or None")
+            raise RefusalError(f"{NAME}({option}={link!r}): must be a link such as Direct(codec), or None")
     if o.plan is not None and not isinstance(o.plan, Plan):
-        raise ValueError(f"{NAME}(plan={o.plan!r}): must be a Plan, such as plans.diloco()")
+        raise RefusalError(f"{NAME}(plan={o.plan!r}): must be a Plan, such as plans.diloco()")
     if o.schedule == "local" and o.gradient_link is not None:
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}(schedule='local', gradient_link={o.gradient_link!r}): no gradients are sent; leave it out"
         )
     if o.schedule == "local" and o.pipeline_size is not None:
-        raise ValueError(f"{NAME}(schedule='local', pipeline_size={o.pipeline_size}): has one pipeline; leave it out")
+        raise RefusalError(f"{NAME}(schedule='local', pipeline_size={o.pipeline_size}): has one pipeline; leave it out")
     check_samples(links_of(o), o.samples)
     check_engine(o.pipeline_engine, o.schedule, links_of(o))
 
@@ -91,7 +92,7 @@ def check_size(options: PipelineOptions, size: int) -> None:
         ValueError: ``pipeline_size`` does not divide that number.
     """
     if size % (options.pipeline_size or size):
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}(pipeline_size={options.pipeline_size!r}): must divide the number of processes, {size}"
         )
 
@@ -103,7 +104,7 @@ def check_split(options: PipelineOptions, program: Program) -> None:
         ValueError: the two numbers differ.
     """
     if options.split is not None and len(options.split) + 1 != program.stages:
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}(split={options.split!r}): makes {len(options.split) + 1} stages, but {options.schedule!r} on {program.ranks} "
             f"processes has {program.stages}"
         )
@@ -121,7 +122,7 @@ def program_for(schedule: Schedule, ranks: int, num_microbatches: int, chunks: i
         reason = str(error).partition(": ")[2]
         options = {"microbatches=": ("num_microbatches", num_microbatches), "chunks=": ("chunks", chunks)}
         option, value = next((ours for theirs, ours in options.items() if theirs in str(error)), ("schedule", schedule))
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}({option}={value!r}) with schedule {schedule!r} on {ranks} processes: {reason}"
         ) from None
 
@@ -134,7 +135,9 @@ def probability_of(options: PipelineOptions) -> float | None:
     """
     lazy = {link.probability for link in links_of(options) if isinstance(link, Clapping)}
     if len(lazy) > 1:
-        raise ValueError(f"{NAME}(activation_link, gradient_link): both must have one probability, not {sorted(lazy)}")
+        raise RefusalError(
+            f"{NAME}(activation_link, gradient_link): both must have one probability, not {sorted(lazy)}"
+        )
     return lazy.pop() if lazy else None
 
 
@@ -146,9 +149,9 @@ def check_samples(links: Sequence[Link], samples: int | str | None) -> None:
     """
     by_sample = any(link.by_sample for link in links)
     if by_sample and samples is None:
-        raise ValueError(f"{NAME}(samples=None): AQSGD needs the entry of a batch with the number of each sample")
+        raise RefusalError(f"{NAME}(samples=None): AQSGD needs the entry of a batch with the number of each sample")
     if samples is not None and not by_sample:
-        raise ValueError(f"{NAME}(samples={samples!r}): only AQSGD needs the numbers of samples")
+        raise RefusalError(f"{NAME}(samples={samples!r}): only AQSGD needs the numbers of samples")
 
 
 def check_engine(engine: Engine, schedule: Schedule, links: Sequence[Link]) -> None:
@@ -158,9 +161,11 @@ def check_engine(engine: Engine, schedule: Schedule, links: Sequence[Link]) -> N
         ValueError: there are links, or torch does not have the schedule.
     """
     if engine == "torch" and links:
-        raise ValueError(f"{NAME}(engine='torch'): torch sends tensors as they are; with links take 'auto' or 'native'")
+        raise RefusalError(
+            f"{NAME}(engine='torch'): torch sends tensors as they are; with links take 'auto' or 'native'"
+        )
     if engine == "torch" and not (schedule in TORCH_SCHEDULES and available(schedule)):
-        raise ValueError(f"{NAME}(engine='torch'): this torch does not have {schedule!r}; take 'auto' or 'native'")
+        raise RefusalError(f"{NAME}(engine='torch'): this torch does not have {schedule!r}; take 'auto' or 'native'")
 
 
 def check_devices(devices: Sequence[torch.device] | None, precision: Any) -> None:
@@ -171,7 +176,9 @@ def check_devices(devices: Sequence[torch.device] | None, precision: Any) -> Non
     """
     refuse_devices(NAME, devices)
     if getattr(precision, "scaler", None) is not None or getattr(precision, "precision", "") in ("16-mixed", "16-true"):
-        raise ValueError("Trainer(precision='16-mixed'): gradients of activations have no loss scale; use 'bf16-mixed'")
+        raise RefusalError(
+            "Trainer(precision='16-mixed'): gradients of activations have no loss scale; use 'bf16-mixed'"
+        )
 
 
 def check_module(module: LightningModule, callbacks: Sequence[Any]) -> None:
@@ -181,17 +188,17 @@ def check_module(module: LightningModule, callbacks: Sequence[Any]) -> None:
         ValueError: the module or a callback does not work with stages.
     """
     if not module.automatic_optimization:
-        raise ValueError(f"{NAME}: {type(module).__name__} optimizes by hand, but stages need automatic optimization")
+        raise RefusalError(f"{NAME}: {type(module).__name__} optimizes by hand, but stages need automatic optimization")
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-        raise ValueError(f"{NAME}: {type(module).__name__}.training_step takes an iterator; it must take a batch")
+        raise RefusalError(f"{NAME}: {type(module).__name__}.training_step takes an iterator; it must take a batch")
     if _private.is_compiled(module):
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}: {type(module).__name__} is compiled, but its step is run in two halves; compile its layers"
         )
     for callback in callbacks:
         names = {cls.__name__ for cls in type(callback).__mro__}
         if _private.averages_weights(callback) or "StochasticWeightAveraging" in names:
-            raise ValueError(f"{NAME}: {type(callback).__name__} averages a whole model, which no rank has")
+            raise RefusalError(f"{NAME}: {type(callback).__name__} averages a whole model, which no rank has")
 
 
 def check_optimizers(optimizers: Sequence[Optimizer], parameters: Sequence[torch.Tensor]) -> None:
@@ -203,9 +210,9 @@ def check_optimizers(optimizers: Sequence[Optimizer], parameters: Sequence[torch
     known = {id(p) for p in parameters}
     for optimizer in optimizers:
         if isinstance(optimizer, LBFGS):
-            raise ValueError(f"{NAME}: LBFGS needs all parameters in one place; use another optimizer")
+            raise RefusalError(f"{NAME}: LBFGS needs all parameters in one place; use another optimizer")
         if any(id(p) not in known for group in optimizer.param_groups for p in group["params"]):
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}: {type(optimizer).__name__} holds parameters that are not part of the module; make it in "
                 "configure_optimizers"
             )
@@ -241,8 +248,8 @@ def own_names() -> Iterator[None]:
         text = str(error)
         for theirs, ours in (("cut(at=", "split="), ("cut(stages=", "split=None, stages="), ("Replay(", "")):
             if text.startswith(theirs):
-                raise ValueError(f"{NAME}({ours}{text[len(theirs) :]}") from None
-        raise ValueError(f"{NAME}: {text}") from None
+                raise RefusalError(f"{NAME}({ours}{text[len(theirs) :]}") from None
+        raise RefusalError(f"{NAME}: {text}") from None
 
 
 def number_of(batch: Any, entry: int | str | None) -> torch.Tensor | None:
@@ -258,5 +265,5 @@ def number_of(batch: Any, entry: int | str | None) -> torch.Tensor | None:
     except (LookupError, TypeError):
         numbers = None
     if not isinstance(numbers, torch.Tensor):
-        raise ValueError(f"{NAME}(samples={entry!r}): the batch has no such entry with a tensor")
+        raise RefusalError(f"{NAME}(samples={entry!r}): the batch has no such entry with a tensor")
     return numbers

@@ -12,6 +12,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_dopt.comm import plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.strategies.pipeline.runtime import Pipeline
 from lightning_dopt.strategies.pipeline.runtime.batches import samples
@@ -79,7 +80,7 @@ class StepLogs:
         for key in ("self", "name", "value"):
             options.pop(key)
         if isinstance(value, Mapping):
-            raise ValueError(f"self.log({name!r}, <dictionary>): use log_dict in a module that is trained in stages")
+            raise RefusalError(f"self.log({name!r}, <dictionary>): use log_dict in a module that is trained in stages")
         size = options.pop("batch_size", None)
         if callable(options.get("reduce_fx")):
             options["reduce_fx"] = _reduction(options["reduce_fx"])  # functions are not sent
@@ -171,7 +172,7 @@ class StepLogs:
         for name, child in self.module.named_modules():
             if child is metric:
                 return name
-        raise ValueError(f"{type(metric).__name__}: a metric that is logged must be an attribute of the module")
+        raise RefusalError(f"{type(metric).__name__}: a metric that is logged must be an attribute of the module")
 
 
 def _number(value: Any) -> float:

@@ -14,6 +14,7 @@ from lightning_dopt.checkpoints.resumable_loader import is_stateful
 from lightning_dopt.checkpoints.rng import portable_state, set_portable_state
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.mesh import Mesh
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import SIGTERMException, TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.collectives import Collectives
@@ -86,7 +87,7 @@ class PipelineRanks(Collectives):
         if self.probability is None or trainer.state.fn != TrainerFn.FITTING or not trainer.training:
             return super().process_dataloader(dataloader)
         if is_stateful(dataloader):
-            raise ValueError(
+            raise RefusalError(
                 f"Clapping: {type(dataloader).__name__} keeps its own position; use an ordinary DataLoader"
             )
         self._lazy = LazyBatches(dataloader, self.probability, self.seed, lambda: trainer.current_epoch)

@@ -9,6 +9,7 @@ from typing import Any
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.outer import roles_of
@@ -85,7 +86,7 @@ def _make_engine(
         roles=roles_of(module),
     )
     if engine.passes == 2:
-        raise ValueError(
+        raise RefusalError(
             "PipelineStrategy(plan=...): corrections such as SAM and Extragradient take two passes, stages take one"
         )
     return engine
@@ -105,11 +106,11 @@ def check_plan(plan: Plan | None, pipelines: int, pipes: int) -> None:
     if plan is None:
         return
     if pipelines == 1:
-        raise ValueError("PipelineStrategy(plan=...): needs several pipelines; give pipeline_size as well")
+        raise RefusalError("PipelineStrategy(plan=...): needs several pipelines; give pipeline_size as well")
     if pipes > 1:
-        raise ValueError("PipelineStrategy(plan=...): needs a schedule with one direction, such as '1f1b'")
+        raise RefusalError("PipelineStrategy(plan=...): needs a schedule with one direction, such as '1f1b'")
     if any(sync.when.measured or sync.when.reads_size or sync.when.reads_lr for sync in plan):
-        raise ValueError(
+        raise RefusalError(
             "PipelineStrategy(plan=...): each stage would measure, and sync, at other steps; use a schedule of steps"
         )
     plan.check(pipelines)
@@ -122,7 +123,7 @@ def refuse_ties(count: int, names: Sequence[str]) -> None:
         ValueError: a parameter is in several stages.
     """
     if count > 1 and names:
-        raise ValueError(
+        raise RefusalError(
             f"PipelineStrategy(pipeline_size=...): '{names[0]}' is in two stages, and a plan would change each copy separately; "
             "untie it, or cut such that it is in one stage"
         )

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine import equal
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, move_data_to_device
 from lightning_dopt.strategies.base.whole import broadcast_into, give_memory, tensors_of
 from lightning_dopt.strategies.local_learning.heads import Heads
@@ -40,13 +41,13 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
     example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
     example = example.to(next(module.parameters(), example).device) if isinstance(example, Tensor) else None
     if options.balance == "time" and example is None:
-        raise ValueError(
+        raise RefusalError(
             f"{NAME}(balance='time'): needs {type(module).__name__}.example_input_array, an input of the network"
         )
     with own_names(), readable(module):
         network = dict(module.named_modules()).get(options.network)
         if network is None:
-            raise ValueError(f"Replay(network={options.network!r}): {type(module).__name__} has no such module")
+            raise RefusalError(f"Replay(network={options.network!r}): {type(module).__name__} has no such module")
         if options.split is not None:
             return cut(network, at=options.split, example=example)
         return cut(network, count, balance=options.balance, example=example, device=device)
@@ -127,7 +128,7 @@ class StagesOfModule:
         named = list(tensors_of(self.module))
         first, *others = plain.all_gather([name for name, tensor in named if tensor.is_meta])
         if first:
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}: '{first[0]}' is on the meta device of rank 0; only other ranks may create it there"
             )
         wanted = {name for names in others for name in names}

@@ -21,6 +21,7 @@ from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import distinct
 from lightning_dopt.lightning import LightningModule, Precision
 from lightning_dopt.strategies.base.whole import WAY, wait_for_all
@@ -163,7 +164,7 @@ class StagedStep:
             try:
                 return self.shares.weighted(loss, output, m, parts, seeded)
             except ValueError as error:
-                refusal = ValueError(f"{NAME}: {error}") if _ADVICE in str(error) else error
+                refusal = RefusalError(f"{NAME}: {error}") if _ADVICE in str(error) else error
                 if not self._first:
                     raise refusal from None
                 self._refusal = refusal
@@ -177,7 +178,7 @@ class StagedStep:
             raise self._refusal
         for text in texts:
             if text is not None:
-                raise ValueError(text)
+                raise RefusalError(text)
 
     def _rehearse(self, output: Any, part: Any) -> Tensor:
         """The loss of a made-up output, which leaves no trace in the module."""
@@ -219,7 +220,7 @@ class StagedStep:
         sums = [int(digest(as_bytes(t.detach()), 0)) for t in tensors(batch)]
         found = plain.all_gather(sums, self.pipeline.p2p.group)
         if any(other != found[0] for other in found):
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}: ranks read different batches; all stages work on the same one, so load the same data in the same "
                 "order on all ranks"
             )
@@ -244,7 +245,9 @@ class StagedStep:
             nonlocal calls
             calls += 1
             if calls > 1:
-                raise ValueError(f"{NAME}(outputs='last'): a step must call {self.network!r} once; take outputs='all'")
+                raise RefusalError(
+                    f"{NAME}(outputs='last'): a step must call {self.network!r} once; take outputs='all'"
+                )
             output = self._forward(*args, to=self.last, **kwargs)
             if not here:
                 raise _GotNothing
@@ -288,7 +291,7 @@ class StagedStep:
 
     def _forward(self, *args: Any, to: int | None = None, **kwargs: Any) -> Any:
         if not _is_one_tensor(args, kwargs):
-            raise ValueError(
+            raise RefusalError(
                 f"{NAME}(network={self.network!r}): must be called with one tensor and nothing else; put other calls, such as "
                 f"generate, into {WAY}"
             )

@@ -17,6 +17,7 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.comm import outside, plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -172,7 +173,7 @@ class PipelineStrategy(PipelineEvaluation):
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
         if _private.layer_sync(self) is not None:
-            raise ValueError("Trainer(sync_batchnorm=True): ranks have different layers; leave it out")
+            raise RefusalError("Trainer(sync_batchnorm=True): ranks have different layers; leave it out")
         checks.check_devices(self.parallel_devices, self.precision_plugin)
         checks.check_size(self, self.num_nodes * self.num_processes)
         program = self._program()
@@ -221,7 +222,7 @@ class PipelineStrategy(PipelineEvaluation):
                 self.parts.spread()
         missing = [name for names in plain.all_gather(self.parts.missing()) for name in names]
         if missing:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}: '{missing[0]}' is on another rank since an earlier fit; load a checkpoint "
                 "into a new module"
             )
@@ -317,7 +318,7 @@ class PipelineStrategy(PipelineEvaluation):
     def _start_training(self) -> None:
         """Refuse loaders that do not suit a pipeline, and free the stages of other ranks."""
         if self.probability is not None and len(loops.training_loaders(self._trainer) or ()) > 1:
-            raise ValueError("Clapping: repeats the batches of one training loader, not of several")
+            raise RefusalError("Clapping: repeats the batches of one training loader, not of several")
         assert self.parts is not None
         self._follow_hooks()
         self.parts.free()

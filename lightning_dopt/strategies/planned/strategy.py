@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.comm import Link, plain
 from lightning_dopt.engine.late import check_late
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.checks import warn_of_averages
 from lightning_dopt.strategies.planned import facts
@@ -128,7 +129,7 @@ class PlannedStrategy(ReplicaStrategy):
             ValueError: manual optimization, about which the measured losses say nothing.
         """
         if not self._module.automatic_optimization:
-            raise ValueError(
+            raise RefusalError(
                 "PlannedStrategy: needs automatic optimization; `dopt tune -n N` with --parameters, --mbit, --ms, "
                 "--step-seconds and --steps chooses a method for others"
             )
@@ -147,7 +148,7 @@ class PlannedStrategy(ReplicaStrategy):
         """Refuse a run of unknown length."""
         super().on_train_start()
         if self._steps is not None and not 0 < (self.steps or self._trainer.estimated_stepping_batches) < float("inf"):
-            raise ValueError(
+            raise RefusalError(
                 "PlannedStrategy: the Trainer does not know the number of steps, set steps=... or max_steps"
             )
 

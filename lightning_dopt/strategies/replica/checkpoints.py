@@ -19,6 +19,7 @@ from lightning_dopt.checkpoints.rank_store import Main, warns_on_error
 from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.processes.failure import may_spoil_weights
 from lightning_dopt.strategies.replica.agreement import Agreement
@@ -333,7 +334,7 @@ class ReplicaCheckpoints:
     def _check_buffers(self, then: bool, now: bool) -> None:
         if then != now:
             before, after = ("average", "local") if then else ("local", "average")
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self.strategy).__name__}(buffers={after!r}): the checkpoint was written with buffers={before!r}; "
                 f"resume with buffers={before!r}"
             )

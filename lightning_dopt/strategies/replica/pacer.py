@@ -13,6 +13,7 @@ from lightning_dopt._utils.identity import difference
 from lightning_dopt.checkpoints.format import stamp
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.pace import LocalSteps, Turns
@@ -27,11 +28,11 @@ def check_pace(owner: str, pace: LocalSteps | None, plan: Plan, n: int | None = 
     if pace is None:
         return
     if not isinstance(pace, LocalSteps):
-        raise ValueError(f"{owner}(pace={pace!r}): must be None or LocalSteps(...)")
+        raise RefusalError(f"{owner}(pace={pace!r}): must be None or LocalSteps(...)")
     if n is not None and pace.speeds is not None and len(pace.speeds) != n:
-        raise ValueError(f"{owner}(pace={pace!r}): must have {n} speeds, one per rank")
+        raise RefusalError(f"{owner}(pace={pace!r}): must have {n} speeds, one per rank")
     if plan.corrections:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(pace={pace!r}): slow ranks skip steps, and {plan.corrections[0]!r} counts every step"
         )
 
@@ -122,7 +123,7 @@ class Pacer:
         """
         state = migrated("pace", state)
         if difference(state["identity"]["pace"], self.pace, "pace"):
-            raise ValueError(f"pace={self.pace!r}: the checkpoint was written with {state['pace']}")
+            raise RefusalError(f"pace={self.pace!r}: the checkpoint was written with {state['pace']}")
         self.round_steps, self.taken = int(state["round_steps"]), int(state["taken"])
         self._turns.load_state_dict(state["turns"])
 
@@ -134,7 +135,7 @@ def check_trainer(pace: LocalSteps, module: LightningModule, trainer: Trainer) -
         ValueError: manual optimization.
     """
     if not module.automatic_optimization:
-        raise ValueError(f"pace={pace!r}: skips calls of training_step, which needs automatic optimization")
+        raise RefusalError(f"pace={pace!r}: skips calls of training_step, which needs automatic optimization")
 
 
 def skipped_loss(device: torch.device) -> Tensor:

@@ -22,6 +22,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.placement import Offload, check_offload
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -144,7 +145,7 @@ class ReplicaStrategy(ReplicaEvaluation):
     ) -> None:
         name = type(self).__name__
         if syncs and plan is not None:
-            raise ValueError(f"{name}(plan=...): give the syncs either one by one or as a plan, not both")
+            raise RefusalError(f"{name}(plan=...): give the syncs either one by one or as a plan, not both")
         if len(syncs) == 1 and not isinstance(syncs[0], Sync):
             plan, syncs = syncs[0], ()
         self.plan = Plan(syncs) if plan is None else as_part(name, "plan", plan, Plan, plans.published())  # type: ignore[arg-type]
@@ -166,7 +167,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         make_leave_out(name, leave_out, patience, 1, on_lost_peer)
         self.patience, self.rest, self.leave_out = patience, rest, leave_out
         if leave_out and pace is not None:
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(leave_out={leave_out}, pace={pace!r}): both let slow ranks skip steps; use one of them"
             )
         super().__init__(
@@ -207,7 +208,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
         if _private.layer_sync(self) is not None:
-            raise ValueError(
+            raise RefusalError(
                 "Trainer(sync_batchnorm=True): makes every forward pass communicate; use buffers='average'"
             )
         size = self.num_nodes * self.num_processes

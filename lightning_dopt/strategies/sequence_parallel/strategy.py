@@ -13,6 +13,7 @@ from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.base.inputs import agree_on_inputs
@@ -67,7 +68,9 @@ class SequenceParallelStrategy(ReplicaStrategy):
         usual = inspect.signature(ReplicaStrategy.__init__).parameters
         for option in _ALONE:
             if options.pop(option, usual[option].default) != usual[option].default:
-                raise ValueError(f"{name}({option}=...): ranks of a group need each other in every step; use between=")
+                raise RefusalError(
+                    f"{name}({option}=...): ranks of a group need each other in every step; use between="
+                )
         super().__init__(plan=_plan(name, between, size), **options)
         self._split: SequenceSplit | None = None
 
@@ -75,7 +78,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         """Refuse a number of ranks that groups do not divide. Called when the Trainer is made."""
         ranks = self.num_nodes * self.num_processes
         if ranks % self.size:
-            raise ValueError(f"{type(self).__name__}(size={self.size}): must divide the number of ranks, {ranks}")
+            raise RefusalError(f"{type(self).__name__}(size={self.size}): must divide the number of ranks, {ranks}")
         super().set_world_ranks()
 
     @property
@@ -91,7 +94,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         assert module is not None
         assert self.world is not None
         if _private.is_compiled(module):
-            raise ValueError(f"{type(self).__name__}: cannot split a compiled module; leave torch.compile out")
+            raise RefusalError(f"{type(self).__name__}: cannot split a compiled module; leave torch.compile out")
         group = self.world.part([range(k, k + self.size) for k in range(0, self.world_size, self.size)], fast=True)
         self._split = SequenceSplit(module, group, self.codec, self.blocks)
         super()._connect()
@@ -147,6 +150,6 @@ def _plan(owner: str, between: Plan | str | None, size: int) -> Plan:
         return methods[between](within=size)
     if isinstance(between, Plan) and Sync(what="gradients", topology=Sites(size)) in between.syncs:
         return between
-    raise ValueError(
+    raise RefusalError(
         f"{owner}(between={between!r}): must be one of {', '.join(map(repr, methods))}, or the plan of one with within={size}"
     )

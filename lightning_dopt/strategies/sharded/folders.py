@@ -14,6 +14,7 @@ import torch
 
 from lightning_dopt.checkpoints import shard_folders, whole_files
 from lightning_dopt.comm import plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.sharded import _lightning
 
 
@@ -49,7 +50,7 @@ def read_weights(folder: str, path: str) -> dict[str, Any]:
         except CheckpointException as error:
             cause = next(iter(error.failures.values()))[0]
             line = (str(cause).splitlines() or [type(cause).__name__])[0]
-            raise ValueError(f"cannot read the checkpoint {path}: {line}") from error
+            raise RefusalError(f"cannot read the checkpoint {path}: {line}") from error
     return {name.removeprefix("state_dict."): value for name, value in flat.items()}
 
 

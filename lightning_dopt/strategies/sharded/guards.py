@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from torch import Tensor, nn
 
 from lightning_dopt.comm import SyncError
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base import whole
 from lightning_dopt.strategies.base.whole import WAY
 from lightning_dopt.strategies.sharded.runtime import _private
@@ -28,7 +29,7 @@ NOT_WHOLE = (
 )
 
 
-class ShardError(ValueError, RuntimeError):
+class ShardError(RefusalError, RuntimeError):
     """Code has taken a shard for whole weights. torch's own errors for that are RuntimeErrors."""
 
 
@@ -85,7 +86,7 @@ def refuse_callbacks(callbacks: Sequence[Any]) -> None:
     """
     for callback in callbacks:
         if {cls.__name__ for cls in type(callback).__mro__} & _NEED_WHOLE:
-            raise ValueError(
+            raise RefusalError(
                 f"ShardedStrategy: {type(callback).__name__} needs a whole model, which no rank has; leave it out"
             )
 
@@ -98,7 +99,9 @@ def refuse_sparse_gradients(module: nn.Module) -> None:
     """
     for name, part in module.named_modules():
         if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.requires_grad:
-            raise ValueError(f"ShardedStrategy: '{name}' has sparse gradients, which have no shards; set sparse=False")
+            raise RefusalError(
+                f"ShardedStrategy: '{name}' has sparse gradients, which have no shards; set sparse=False"
+            )
 
 
 def refuse_sharded_loss(loss: Tensor) -> None:

@@ -18,6 +18,7 @@ from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.engine import equal
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.driver import PlanDriver
@@ -61,7 +62,7 @@ class NodeReplicas:
         """
         check_shards(self.plan, size // node_size)
         if getattr(precision, "scaler", None) is not None:
-            raise ValueError(
+            raise RefusalError(
                 "Trainer(precision='16-mixed'): needs one loss scale on all ranks; with between use 'bf16-mixed'"
             )
         self.node_size = node_size

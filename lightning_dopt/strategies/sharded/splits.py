@@ -5,6 +5,7 @@ from __future__ import annotations
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.compress.base import Codec, Compressor
+from lightning_dopt.errors import RefusalError
 
 
 def check_split(owner: str, split: str | None, chunks: int | str, activations: Compressor | None) -> Compressor | None:
@@ -15,7 +16,9 @@ def check_split(owner: str, split: str | None, chunks: int | str, activations: C
     """
     if split is None:
         if chunks != 1 or activations is not None:
-            raise ValueError(f"{owner}(chunks={chunks!r}, activations={activations!r}): have no effect without split=")
+            raise RefusalError(
+                f"{owner}(chunks={chunks!r}, activations={activations!r}): have no effect without split="
+            )
         return None
     check_choice(owner, "split", split, ("tensor", "experts"))
     if chunks != "auto" or split == "tensor":
@@ -24,11 +27,11 @@ def check_split(owner: str, split: str | None, chunks: int | str, activations: C
         return None
     codec = as_part(owner, "activations", activations, Codec)
     if not isinstance(codec, Compressor):
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(activations={codec!r}): a memory would add the error of some tokens to others; use Int8(block=64)"
         )
     if codec.layerwise:
-        raise ValueError(f"{owner}(activations={codec!r}): is made for matrices of weights; use Int8(block=64)")
+        raise RefusalError(f"{owner}(activations={codec!r}): is made for matrices of weights; use Int8(block=64)")
     return codec
 
 
@@ -40,6 +43,6 @@ def refuse_gathering(owner: str, **options: object) -> None:
     """
     for option, value in options.items():
         if value not in (None, 1, "free"):
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}(split='tensor', {option}={value!r}): weights are never gathered; use activations=, layers= or between="
             )

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.whole import WAY, broadcast_into, give_memory
 from lightning_dopt.strategies.sharded.runtime import _private
 from lightning_dopt.strategies.sharded.split.parameters import is_replicated
@@ -155,7 +156,7 @@ class LateLoads:
         anywhere = set().union(*changes)
         for theirs, (_, _, lacks) in zip(changes, reports, strict=True):
             if not theirs and (missed := sorted(anywhere - set(lacks))):
-                raise ValueError(UNEQUAL_CHANGES.format(repr(missed[0])))
+                raise RefusalError(UNEQUAL_CHANGES.format(repr(missed[0])))
         for name, digest in first.items():
             if any(theirs.get(name) != digest for theirs, _, _ in reports):
                 whole = torch.empty(parameters[name].shape, dtype=parameters[name].dtype, device="cpu")

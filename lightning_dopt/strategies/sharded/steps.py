@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm import outside
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.whole import WholeModel, tensors_of
 from lightning_dopt.strategies.sharded import _lightning, guards
 from lightning_dopt.strategies.sharded.calls import Calls
@@ -71,7 +72,7 @@ class ShardedSteps(WholeModel):
         with split, self._units.step(), patched(self._calls, in_step=True):
             yield
             if not self._units.settle(self._loads.forget()):
-                raise ValueError(UNEQUAL_CHANGES.format("the model"))
+                raise RefusalError(UNEQUAL_CHANGES.format("the model"))
 
     def on_train_start(self) -> None:
         """Give ranks that split one replica by tensor one random state, from which their loaders draw."""

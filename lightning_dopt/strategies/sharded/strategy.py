@@ -20,6 +20,7 @@ from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import drift
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -140,13 +141,13 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         name = type(self).__name__
         check_choice(name, "after_forward", after_forward, ("free", "node", "keep", "auto"))
         if hops not in (1, 2, "auto") or isinstance(hops, bool):
-            raise ValueError(f"{name}(hops={hops!r}): must be 1, 2 or 'auto'")
+            raise RefusalError(f"{name}(hops={hops!r}): must be 1, 2 or 'auto'")
         check_int(name, "node_size", node_size, 0)
         self.activations = check_split(name, split, chunks, activations)
         self.split, self.chunks, self.layers, self.tiles = split, chunks, layers, tiles
         plan = None if between is None else as_part(name, "between", between, Plan, plans.published())
         if plan is not None and (hops != 1 or after_forward not in ("free", "keep")):
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(between=..., hops={hops!r}, after_forward={after_forward!r}): shards stay in a node already, use hops=1 "
                 "and after_forward='free' or 'keep'"
             )
@@ -154,16 +155,16 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         if self._degrees and (
             plan is not None or split == "tensor" or hops != 1 or after_forward not in ("free", "keep")
         ):
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(weight_degree={weight_degree}, gradient_degree={gradient_degree}): take the place of between, hops and "
                 "after_forward='node', and need shards over all ranks; leave those and split='tensor' out"
             )
         if node_size and hops == 1 and after_forward in ("free", "keep") and plan is None and split != "tensor":
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(node_size={node_size!r}): has no effect without between=..., hops=2 or after_forward='node'"
             )
         if isinstance(wrap, str) or not all(isinstance(entry, str) for entry in wrap or ()):
-            raise ValueError(f"{name}(wrap={wrap!r}): must be a list of names, or None")
+            raise RefusalError(f"{name}(wrap={wrap!r}): must be a list of names, or None")
         self.codecs = ShardCodecs(weights, gradients, seed=seed)
         if split == "tensor":
             refuse_gathering(
@@ -171,9 +172,9 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             )
             self._tensor = TensorGroups(self, layers, int(chunks), tiles, self.activations)
         elif layers is not None or tiles != 1:
-            raise ValueError(f"{name}(layers={layers!r}, tiles={tiles!r}): need split='tensor'")
+            raise RefusalError(f"{name}(layers={layers!r}, tiles={tiles!r}): need split='tensor'")
         if hops == 2 and gradients is None:
-            raise ValueError(f"{name}(hops=2, gradients=None): two hops need compressed gradients; set a compressor")
+            raise RefusalError(f"{name}(hops=2, gradients=None): two hops need compressed gradients; set a compressor")
         super().__init__(
             save_distributed_checkpoint=save_distributed_checkpoint,
             process_group_backend=process_group_backend,
@@ -221,7 +222,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._kept = ("node" if machines else "free") if self.after_forward == "auto" else self.after_forward
         uses = self._nodes is not None or hops == 2 or self._kept == "node"
         if uses and (node_size < 2 or size % node_size or size == node_size):
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(node_size={node_size!r}): must divide the number of ranks, {size}, into several nodes of "
                 "at least 2 ranks"
             )
@@ -283,14 +284,14 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         if self._tensor is not None:
             self._tensor.cut(module)
         elif TensorSplit.of(module) is not None:
-            raise ValueError(f"ShardedStrategy: {type(module).__name__} is split by tensor; keep split='tensor'")
+            raise RefusalError(f"ShardedStrategy: {type(module).__name__} is split by tensor; keep split='tensor'")
         elif not shard_modules(module):
             with start.sharing_weights(self.root_device):
                 if self.split == "experts":
                     shard_experts(module, self.device_mesh["data_parallel"])
                 shard(module, self.wrap, self.device_mesh["data_parallel"], self._kept, self._node_size)
         elif module not in SHARDED_HERE and (self.wrap is not None or self.after_forward not in ("free", "auto")):
-            raise ValueError(
+            raise RefusalError(
                 f"ShardedStrategy(wrap, after_forward): {type(module).__name__} calls fully_shard itself; leave them out"
             )
         refuse_other_sharding(module, self.split == "experts")

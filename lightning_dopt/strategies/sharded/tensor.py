@@ -19,6 +19,7 @@ from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import drift, equal
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.inputs import agree_on_inputs
 from lightning_dopt.strategies.sharded import guards, start
@@ -76,7 +77,7 @@ class TensorGroups:
         """
         self.size = node_size or (devices if devices > 1 else ranks)
         if self.size < 2 or ranks % self.size:
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}: node_size={self.size} must divide the number of ranks, {ranks}, into groups of at least 2"
             )
         return self.size
@@ -89,10 +90,10 @@ class TensorGroups:
         """
         s, earlier = self.strategy, TensorSplit.of(module)
         if _private.is_compiled(module) or any(hasattr(part, "_orig_mod") for part in module.modules()):
-            raise ValueError(f"{OWNER}: cannot split a compiled module; leave torch.compile out")
+            raise RefusalError(f"{OWNER}: cannot split a compiled module; leave torch.compile out")
         if earlier is not None:
             if (earlier.size, earlier.layers) != (self.size, self.layers):
-                raise ValueError(f"{OWNER}: the module was split with another node_size or layers; create a new one")
+                raise RefusalError(f"{OWNER}: the module was split with another node_size or layers; create a new one")
             return
         start.share(list(module.parameters()), s.root_device)
         split = TensorSplit(module, s.device_mesh["tensor_parallel"], s.root_device, self.layers)

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 from torch import nn
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, is_overridden
 from lightning_dopt.lowrank.crnet import CrossBlock
 from lightning_dopt.strategies.sharded.runtime._private import groups_of, parameters_of
@@ -35,7 +36,7 @@ def units(module: nn.Module, wrap: Sequence[str] | None) -> list[nn.Module]:
     while (tie := _tie(module, chosen)) is not None:
         first, other, owners = tie
         if wrap is not None:
-            raise ValueError(f"ShardedStrategy(wrap={wrap!r}): {first} is tied to {other}, which is in another unit")
+            raise RefusalError(f"ShardedStrategy(wrap={wrap!r}): {first} is tied to {other}, which is in another unit")
         chosen = [unit for unit in chosen if unit not in owners]
     return list(dict.fromkeys(chosen))
 
@@ -65,10 +66,12 @@ def _chosen(module: nn.Module, wrap: Sequence[str] | None) -> list[nn.Module]:
     for entry in wrap:
         found = [m for n, m in named if entry in (c.__name__ for c in type(m).__mro__[:1]) or fnmatchcase(n, entry)]
         if not found:
-            raise ValueError(f"ShardedStrategy(wrap={list(wrap)!r}): {entry!r} is neither a class nor a name of a part")
+            raise RefusalError(
+                f"ShardedStrategy(wrap={list(wrap)!r}): {entry!r} is neither a class nor a name of a part"
+            )
         for part in found:
             if type(part).forward is nn.Module.forward:
-                raise ValueError(
+                raise RefusalError(
                     f"ShardedStrategy(wrap={list(wrap)!r}): {entry!r} is a {type(part).__name__}, which has no forward"
                 )
         chosen += found
@@ -102,7 +105,7 @@ def refuse_mixed_dtypes(module: nn.Module) -> None:
         trained = {p.dtype: names.get(id(p), "a parameter") for p in parameters_of(group) if p.requires_grad}
         if len(trained) > 1:
             both = " and ".join(f"{name} is {dtype}" for dtype, name in trained.items())
-            raise ValueError(
+            raise RefusalError(
                 f"ShardedStrategy: {both}, but the trained weights of a unit need one dtype; take precision='bf16-mixed', or "
                 "part them with wrap"
             )

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER
 from lightning_dopt.sites.stores import check_url
 from lightning_dopt.strategies.replica import ReplicaStrategy
@@ -75,7 +76,7 @@ def store_url(owner: str, url: str | Path | None) -> str:
         return check_url(os.environ.get(STORE), owner)
     given = check_url(url, owner)
     if is_launched() and _normalized(given) != _normalized(os.environ.get(STORE, given)):
-        raise ValueError(f"{owner}(url={given!r}): is not the run of `dopt host` or `dopt join`; leave url out")
+        raise RefusalError(f"{owner}(url={given!r}): is not the run of `dopt host` or `dopt join`; leave url out")
     return given
 
 
@@ -100,7 +101,7 @@ def options_for_site(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in options.items():
         is_default = name in defaults and value == defaults[name].default
         if not (is_default or name in _FOR_THE_MACHINE or value in _ALREADY_SO.get(name, ())):
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}({name}={value!r}): is for fixed ranks; leave it out under `dopt host` and `dopt join`"
             )
     return {name: value for name, value in options.items() if name in _FOR_THE_MACHINE}

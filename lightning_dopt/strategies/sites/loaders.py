@@ -16,6 +16,7 @@ from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.data.poisson import PoissonSampler
 from lightning_dopt.data.sampler import PartitionSampler
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Trainer, rank_zero_warn, update_dataloader
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.strategies.sites.first_pass import Bookmark, FirstPassSampler, order_of
@@ -108,13 +109,13 @@ class SiteLoaders:
         else:
             raise self._cannot_share(f"the sampler {type(sampler).__name__}")
         if not len(indices):
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(shares={self.shares}): {size} samples leave none for a rank of this site; take fewer shares"
             )
         return PartitionSampler(indices, sampler.seed, sampler.shuffle, length)
 
     def _cannot_share(self, what: str) -> ValueError:
-        return ValueError(
+        return RefusalError(
             f"{OWNER}(shares={self.shares}): cannot divide {what}; leave shares out, and choose the data by "
             "trainer.strategy.site_number"
         )

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from lightning_dopt._earlier import defaults
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine.masked_gradients import MaskedGradients
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import mostly_16_bits
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
@@ -250,7 +251,7 @@ class SiteRounds:
             return
         more = f"`dopt stop {url} --undo`" if site.stopped else "a larger max_steps"
         other = "another address" if site.options.folder is None else "another bucket or --dir"
-        raise ValueError(f"{line}; take {other} for a new run, {more} to continue it, or `dopt export` for its model")
+        raise RefusalError(f"{line}; take {other} for a new run, {more} to continue it, or `dopt export` for its model")
 
     def _store_constants(self) -> None:
         blob = constants(self.loop, self.tensors)

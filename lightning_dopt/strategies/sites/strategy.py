@@ -18,6 +18,7 @@ from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.resume import ExactResume
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -153,7 +154,7 @@ class AtSite(BaseStrategy):
             return
         for callback in trainer.callbacks:
             if {kind.__name__ for kind in type(callback).__mro__} & {"LearningRateFinder", "BatchSizeFinder"}:
-                raise ValueError(
+                raise RefusalError(
                     f"{type(callback).__name__}: its trials would train the run of all sites; tune with strategy='auto'"
                 )
         loop, leader = TrainerLoop(trainer), Leader(self.timeout, self._is_signaled)
@@ -331,9 +332,9 @@ class SiteStrategy(AtSite, ReplicaStrategy):
 
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         if self.inside == "sharded":
-            raise ValueError(f"{type(self).__name__}(inside='sharded'): derive this class from ShardedSiteStrategy")
+            raise RefusalError(f"{type(self).__name__}(inside='sharded'): derive this class from ShardedSiteStrategy")
         if sharding:
-            raise ValueError(f"{OWNER}(sharding={sharding!r}): has no effect without inside='sharded'")
+            raise RefusalError(f"{OWNER}(sharding={sharding!r}): has no effect without inside='sharded'")
         return {"start_method": start_method}
 
     def set_world_ranks(self) -> None:
@@ -365,13 +366,13 @@ class ShardedSiteStrategy(AtSite, ShardedStrategy):
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         self.inside = "sharded"
         if start_method != "popen":
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(inside='sharded', start_method={start_method!r}): sharded ranks start by 'popen' only"
             )
         if "between" in sharding:
-            raise ValueError(f"{OWNER}(sharding={sharding!r}): a site has one replica; make each node a site instead")
+            raise RefusalError(f"{OWNER}(sharding={sharding!r}): a site has one replica; make each node a site instead")
         if sharding.get("split") == "tensor":
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}(sharding={sharding!r}): the ranks of a site must read different batches; leave split out"
             )
         return sharding

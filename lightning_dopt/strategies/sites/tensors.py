@@ -15,6 +15,7 @@ from lightning_dopt.comm import outside
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests, same_but_for_rounding
 from lightning_dopt.engine.host_memory import lack_on_host
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import distinct, has_mean, real
 from lightning_dopt.sites.options import OWNER
 
@@ -70,7 +71,7 @@ class SiteTensors:
         """Refuse a machine that the system would kill in its first rounds."""
         count = sum(map(math.prod, self.parameters.values()))
         if lack := lack_on_host(HOST_COPIES * count * self.dtype.itemsize):
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}: the shared model with its state {lack}; train LoRA adapters, or take a machine with more memory"
             )
 
@@ -102,7 +103,7 @@ class SiteTensors:
         before = self.parameters | self.buffers
         for name in sorted({*now, *before}):
             if now.get(name) != before.get(name):
-                raise ValueError(
+                raise RefusalError(
                     f"{OWNER}: {name!r} was frozen, unfrozen, replaced or resized during training, but all sites of a run share "
                     "one set of tensors; start a new run for each phase, or hold layers still with a learning rate of 0"
                 )

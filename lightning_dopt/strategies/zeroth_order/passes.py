@@ -13,6 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_dopt._utils.patch import kept_buffers, kept_modes
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.two_passes import muted
 
@@ -53,7 +54,7 @@ class Passes:
         self.count += 1
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is None:
-            raise ValueError(f"{type(self.module).__name__}.training_step: must return a loss for every batch")
+            raise RefusalError(f"{type(self.module).__name__}.training_step: must return a loss for every batch")
         value = float(loss)
         self.undefined += math.isnan(value)
         return 0.0 if math.isnan(value) else value

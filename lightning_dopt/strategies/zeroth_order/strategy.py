@@ -14,6 +14,7 @@ from torch.optim import SGD, Optimizer
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt.comm import ProcessGroupWorld
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -108,7 +109,7 @@ class ZerothOrderStrategy(HasUpdates):
     ) -> None:
         name = type(self).__name__
         if not isinstance(match, str) or not match:
-            raise ValueError(f"{name}(match={match!r}): must be a pattern such as '*' or '*lora_*'")
+            raise RefusalError(f"{name}(match={match!r}): must be a pattern such as '*' or '*lora_*'")
         self.match = match
         self.samples = check_int(name, "samples", samples, 1)
         self.directions = check_choice(name, "directions", directions, ("own", "shared"))
@@ -143,11 +144,11 @@ class ZerothOrderStrategy(HasUpdates):
         super().set_world_ranks()
         size = self.num_nodes * self.num_processes
         if self.parallel_passes and size % 2:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(parallel_passes=True): needs an even number of ranks, there are {size}"
             )
         if _private.layer_sync(self) is not None:
-            raise ValueError("Trainer(sync_batchnorm=True): BatchNorm uses its running statistics; leave it out")
+            raise RefusalError("Trainer(sync_batchnorm=True): BatchNorm uses its running statistics; leave it out")
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -242,13 +243,13 @@ class ZerothOrderStrategy(HasUpdates):
         names = {id(p): name for name, p in module.named_parameters()}
         chosen = [(names[id(p)], p, k) for p, k in held if matches(names.get(id(p), ""), self.match)]
         if not chosen:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(match={self.match!r}): fits none of the optimizer's {len(held)} parameters, such as "
                 f"{next((names.get(id(p), '') for p, _ in held), '')!r}"
             )
         for name, parameter, _ in chosen:
             if _private.has_gradient_hooks(parameter):
-                raise ValueError(
+                raise RefusalError(
                     f"{type(self).__name__}: has no gradients, so the hook on that of {name!r} would have no effect; "
                     "remove it, and choose the trained parameters with match="
                 )
@@ -331,13 +332,13 @@ def _check_training(
         ValueError: there is something, with what to use instead.
     """
     if not module.automatic_optimization:
-        raise ValueError(f"{owner}: repeats training_step, which needs automatic optimization")
+        raise RefusalError(f"{owner}: repeats training_step, which needs automatic optimization")
     if trainer.gradient_clip_val:
-        raise ValueError(
+        raise RefusalError(
             f"Trainer(gradient_clip_val={trainer.gradient_clip_val}): {owner} has no gradients; leave it out"
         )
     if getattr(precision, "scaler", None) is not None:
-        raise ValueError(
+        raise RefusalError(
             f"Trainer(precision='16-mixed'): {owner} has no gradients to scale; use 'bf16-mixed' or '16-true'"
         )
     warn_of_skipped_hooks(owner, module.trainer)
@@ -352,7 +353,7 @@ def _check_training(
             g["momentum"] or g["maximize"] for g in optimizer.param_groups
         )
         if not plain_sgd:
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}: configure_optimizers must return torch.optim.SGD without momentum, got {type(optimizer).__name__}; "
                 "others keep states as large as the weights"
             )

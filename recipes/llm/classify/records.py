@@ -10,6 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
+
 from ...sites import InputError
 from ..finetune.messages import as_text, is_empty, normalized
 from ..finetune.records import Columns
@@ -134,9 +136,9 @@ class LabeledColumns(Columns):
         if is_empty(row) or (isinstance(row, dict) and all(map(is_empty, row.values()))):
             return None
         if not isinstance(row, dict):
-            raise ValueError(f"a row must be an object with a 'text' and a 'label', not {str(row)[:60]!r}")
+            raise RefusalError(f"a row must be an object with a 'text' and a 'label', not {str(row)[:60]!r}")
         if not (chosen := self.fit(row)):
-            raise ValueError(self.lacking(row))
+            raise RefusalError(self.lacking(row))
         cells = {normalized(name): value for name, value in row.items()}
         self.used.update(chosen)
         self.unused.update(name for name, value in cells.items() if name not in chosen and not is_empty(value))
@@ -151,13 +153,13 @@ class LabeledColumns(Columns):
         if isinstance(value, list) and len(value) == 1:
             (value,) = value
         if isinstance(value, list) and value:
-            raise ValueError(f"{column!r} has several labels, {str(value)[:60]}; each row must have one class")
+            raise RefusalError(f"{column!r} has several labels, {str(value)[:60]}; each row must have one class")
         if column in self._classes and isinstance(value, int):
             names = self._classes[column]
             return names[value] if 0 <= value < len(names) else ""  # -1 means that it has none
         name = label_name(as_text(value, repr(column)))
         if re.fullmatch(r"-?0[.,]\d+", _as_number(name)):
-            raise ValueError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
+            raise RefusalError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
         return name
 
 

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
+
 from . import written
 from .messages import Message
 from .records import Chat
@@ -18,11 +20,11 @@ _MARGIN = 256
 """Tokens before a cut in a text that may differ from those of the whole text."""
 
 
-class LostError(ValueError):
+class LostError(RefusalError):
     """The template loses a part of a chat. The message continues "the template ..."."""
 
 
-class UnspellableError(ValueError):
+class UnspellableError(RefusalError):
     """No tokens spell an answer. The message continues "chats with ..."."""
 
 
@@ -54,7 +56,7 @@ class ChatTokens:
         given = tokenizer.chat_template or plain_template(tokenizer)
         sources = given if isinstance(given, dict) else {"default": given}
         if "default" not in sources:
-            raise ValueError(f"the model has the templates {', '.join(sources)}: give one with --model.chat_template")
+            raise RefusalError(f"the model has the templates {', '.join(sources)}: give one with --model.chat_template")
         self.template = Template(tokenizer, sources["default"])
         self.tool_template = Template(tokenizer, sources["tool_use"]) if "tool_use" in sources else self.template
         self.ends = list(dict.fromkeys([*self.template.ends, *self.tool_template.ends, tokenizer.eos_token]))

@@ -7,6 +7,8 @@ import math
 from contextlib import suppress
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
+
 Message = dict[str, Any]
 """Has ``role`` and ``content``. An answer may have ``reasoning_content``, ``tool_calls``, and ``weight`` 0."""
 
@@ -65,12 +67,12 @@ def as_text(value: Any, what: str) -> str:
     if is_empty(value):
         return ""
     if not isinstance(value, (str, int, float)):
-        raise ValueError(f"{what} must be a text, not {str(value)[:60]!r}")
+        raise RefusalError(f"{what} must be a text, not {str(value)[:60]!r}")
     text = json.dumps(value) if isinstance(value, bool) else getattr(value, "spelling", str(value))
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"{what} has half of a character, {text[error.start]!a}") from error
+        raise RefusalError(f"{what} has half of a character, {text[error.start]!a}") from error
     return text.replace("\r\n", "\n")
 
 
@@ -83,9 +85,9 @@ def as_list(value: Any, column: str) -> list[Any]:
     try:
         parsed = json.loads(value, strict=False) if isinstance(value, str) else value
     except json.JSONDecodeError as error:
-        raise ValueError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
+        raise RefusalError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
     if not isinstance(parsed, list):
-        raise ValueError(f"{column!r} must be a list, not {str(value)[:60]!r}")
+        raise RefusalError(f"{column!r} must be a list, not {str(value)[:60]!r}")
     return [_object(entry) for entry in parsed]
 
 
@@ -124,10 +126,10 @@ def _message(given: Any, what: str) -> Message:
     role = _pop(message, _ROLE_KEYS)
     calls = _pop(message, ("tool_calls", "function_call"))
     if role is None or (calls is None and not cells.keys() & set(_CONTENT_KEYS)):
-        raise ValueError(f"{what} must have a 'role' and a 'content', not {str(given)[:60]!r}")
+        raise RefusalError(f"{what} must have a 'role' and a 'content', not {str(given)[:60]!r}")
     name = normalized(str(role))
     if name not in _ROLES:
-        raise ValueError(f"{what} has the role {role!r}; known are system, user, assistant and tool")
+        raise RefusalError(f"{what} has the role {role!r}; known are system, user, assistant and tool")
     content = _pop(message, _CONTENT_KEYS)
     if name == "function_call":
         calls, content = content, None
@@ -150,7 +152,7 @@ def _pop(cells: dict[str, Any], keys: tuple[str, ...]) -> Any:
 def _counts(weight: Any, what: str) -> bool:
     spelled = normalized(str(weight)).removesuffix(".0")
     if spelled not in ("0", "false", "1", "true"):
-        raise ValueError(f"{what} has the weight {weight!r}; it must be 0 or 1")
+        raise RefusalError(f"{what} has the weight {weight!r}; it must be 0 or 1")
     return spelled in ("1", "true")
 
 
@@ -162,11 +164,11 @@ def _calls(value: Any, what: str) -> list[dict[str, Any]]:
     for entry in entries:
         function = _object(entry.get("function") or entry) if isinstance(entry, dict) else None
         if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-            raise ValueError(f"a tool call of {what} must have a 'name', not {str(entry)[:60]!r}")
+            raise RefusalError(f"a tool call of {what} must have a 'name', not {str(entry)[:60]!r}")
         given = function.get("arguments", function.get("parameters"))
         arguments = {} if is_empty(given) else _object(given)
         if not isinstance(arguments, dict):
-            raise ValueError(f"the arguments of a tool call of {what} must be a JSON object, not {str(given)[:60]!r}")
+            raise RefusalError(f"the arguments of a tool call of {what} must be a JSON object, not {str(given)[:60]!r}")
         identity = {"id": entry["id"]} if entry.get("id") else {}
         calls.append({**identity, "type": "function", "function": {"name": function["name"], "arguments": arguments}})
     return calls

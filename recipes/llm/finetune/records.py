@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
+
 from ...sites import InputError
 from .messages import Message, as_chat, as_list, as_messages, as_text, is_empty, normalized
 
@@ -125,7 +127,7 @@ class Columns:
         if not isinstance(row, dict):
             return Chat(as_messages(row)) if isinstance(row, list) else Text(as_text(row, "the row"))
         if not self.fit(row):
-            raise ValueError(self.lacking(row))
+            raise RefusalError(self.lacking(row))
         cells = _Cells(row)
         # A table with several kinds of rows has all columns in each row.
         record = self._record(cells, self.fit(cells.left) or self.fit(row))
@@ -201,7 +203,9 @@ def _history(value: Any, column: str) -> list[Message]:
     if not all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
         if messages := as_chat(turns):
             return messages
-        raise ValueError(f"{column!r} must be a list of messages or of pairs [PROMPT, ANSWER], not {str(value)[:60]!r}")
+        raise RefusalError(
+            f"{column!r} must be a list of messages or of pairs [PROMPT, ANSWER], not {str(value)[:60]!r}"
+        )
     return [
         {"role": role, "content": as_text(text, repr(column))}
         for turn in turns

@@ -19,6 +19,8 @@ import torch
 from mcp import Client
 from mcp.server import MCPServer
 
+from lightning_dopt.errors import RefusalError
+
 from ..experiment import Row, command
 from .scheduler import Call, Event, schedule
 
@@ -45,7 +47,7 @@ def add(a: int, b: int) -> int:
 
 def _within(n: int, largest: int) -> int:
     if not 1 <= n <= largest:  # a model may ask for anything
-        raise ValueError(f"n must be between 1 and {largest}")
+        raise RefusalError(f"n must be between 1 and {largest}")
     return n
 
 

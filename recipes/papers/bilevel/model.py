@@ -11,6 +11,7 @@ from torch.nn import functional
 from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import BilevelModule
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.tools import check_float, check_int
 
 from .data import Batch, TwoLevelData
@@ -46,7 +47,7 @@ class Classifier(BilevelModule):
         """
         name, pixels = type(self).__name__, self.net.in_features
         if self.data.pixels != pixels:
-            raise ValueError(f"{name}(pixels={pixels}): must be {self.data.pixels}, as the pictures have")
+            raise RefusalError(f"{name}(pixels={pixels}): must be {self.data.pixels}, as the pictures have")
 
     @property
     def data(self) -> TwoLevelData:
@@ -57,7 +58,7 @@ class Classifier(BilevelModule):
         """
         data = getattr(self.trainer, "datamodule", None)
         if not isinstance(data, TwoLevelData):
-            raise ValueError(f"{type(self).__name__}: needs recipes.papers.bilevel.TwoLevelData as data module")
+            raise RefusalError(f"{type(self).__name__}: needs recipes.papers.bilevel.TwoLevelData as data module")
         return data
 
     def upper_loss(self, batch: Batch) -> Tensor:
@@ -109,7 +110,7 @@ class HyperCleaning(Classifier):
         super().setup(stage)
         found = len(self.data.wrong)
         if found != len(self.logits):
-            raise ValueError(f"HyperCleaning(samples={len(self.logits)}): must be {found}, as the lower level has")
+            raise RefusalError(f"HyperCleaning(samples={len(self.logits)}): must be {found}, as the lower level has")
 
     def upper_parameters(self) -> Iterable[nn.Parameter]:
         """The logits."""

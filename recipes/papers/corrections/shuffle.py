@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt import Plan, Simulation, Sync
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 
 from ..experiment import Row, command
@@ -149,7 +150,7 @@ class Linear(LightningModule):
         codecs = [sync.codec for sync in getattr(self.trainer.strategy, "plan", ())]
         found = [(each.batch_size, each.ranks) if isinstance(each, PrivateSum) else None for each in codecs]
         if self.current_epoch or found != [(len(batch[0]), self.trainer.world_size)]:
-            raise ValueError(
+            raise RefusalError(
                 f"Linear: is private for max_epochs=1 and a plan with PrivateSum(batch_size={len(batch[0])}, "
                 f"ranks={self.trainer.world_size}) only"
             )

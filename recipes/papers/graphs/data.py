@@ -11,6 +11,7 @@ from torch_geometric.data import Data
 from torch_geometric.loader import DataLoader
 from torch_geometric.utils import to_undirected
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningDataModule
 
 from ..digits import CLASSES, digits
@@ -55,7 +56,7 @@ def counted(graph: Data, mask: str) -> Tensor:
     if mask not in graph:
         return torch.ones(graph.num_nodes, dtype=torch.bool, device=graph.x.device)
     if graph[mask].dtype != torch.bool or graph[mask].shape != (graph.num_nodes,):
-        raise ValueError(f"Data.{mask}: must hold one bool for each node, got shape {tuple(graph[mask].shape)}")
+        raise RefusalError(f"Data.{mask}: must hold one bool for each node, got shape {tuple(graph[mask].shape)}")
     return graph[mask]
 
 

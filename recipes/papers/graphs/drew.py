@@ -22,6 +22,8 @@ from torch_geometric.data import Batch, Data
 from torch_geometric.nn.conv.gcn_conv import gcn_norm
 from torch_geometric.utils import scatter
 
+from lightning_dopt.errors import RefusalError
+
 from ..experiment import Row, command, fit
 from .data import Rings
 from .module import NodeClassifier, ResidualGCN, accuracy
@@ -45,7 +47,7 @@ class DRew(nn.Module):
     def __init__(self, features: int, classes: int, layers: int = 10, width: int = 32, nu: int | None = 1) -> None:
         super().__init__()
         if nu is not None and nu < 1:
-            raise ValueError(f"DRew(nu={nu}): must be at least 1, or None for no delay")
+            raise RefusalError(f"DRew(nu={nu}): must be at least 1, or None for no delay")
         self.nu = layers if nu is None else nu
         self.encoder, self.decoder = nn.Linear(features, width), nn.Linear(width, classes)
         self.weights = nn.ParameterList(

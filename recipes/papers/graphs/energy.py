@@ -20,6 +20,8 @@ from torch.nn.functional import softplus
 from torch_geometric.data import Data
 from torch_geometric.utils import scatter
 
+from lightning_dopt.errors import RefusalError
+
 Energy = Callable[[Tensor, Tensor, Data], Tensor]
 """The energy of each node, from its own embedding and, for each edge, the source's embedding as the target knows it."""
 
@@ -41,7 +43,7 @@ class ConvexEnergy(nn.Module):
     def __init__(self, features: int, width: int, hidden: int = 8, beta: float = 0.05, edge_features: int = 0) -> None:
         super().__init__()
         if beta <= 0:
-            raise ValueError(f"ConvexEnergy(beta={beta}): must be positive, or the minimum may not exist")
+            raise RefusalError(f"ConvexEnergy(beta={beta}): must be positive, or the minimum may not exist")
         self.beta, self.edge_features = beta, edge_features
         self.edge_context = nn.Sequential(
             nn.Linear(2 * features + edge_features, hidden), nn.Tanh(), nn.Linear(hidden, hidden)

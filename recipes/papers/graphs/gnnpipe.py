@@ -20,6 +20,7 @@ from torch_geometric.data import Data
 
 from lightning_dopt import ReplicaStrategy
 from lightning_dopt.comm import SimulatedWorld, World
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
 from ...processes import on_ranks
@@ -66,9 +67,9 @@ class GNNPipe(NodeClassifier):
     ) -> None:
         super().__init__(net, lr)
         if split not in ("layers", "nodes"):
-            raise ValueError(f"GNNPipe(split={split!r}): must be 'layers' or 'nodes'")
+            raise RefusalError(f"GNNPipe(split={split!r}): must be 'layers' or 'nodes'")
         if store_every < 1:
-            raise ValueError(f"GNNPipe(store_every={store_every}): must be at least 1")
+            raise RefusalError(f"GNNPipe(store_every={store_every}): must be at least 1")
         self.split, self.chunks, self.partition, self.store_every = split, chunks, partition, store_every
         self.automatic_optimization = False
         self._forget()
@@ -87,11 +88,11 @@ class GNNPipe(NodeClassifier):
         strategy = self.trainer.strategy
         suits = type(strategy) is ReplicaStrategy and not list(strategy.plan) and strategy.evaluate == "local"
         if self.trainer.world_size > 1 and not suits:
-            raise ValueError(
+            raise RefusalError(
                 "GNNPipe sends its own messages: use strategy=ReplicaStrategy(evaluate='local'), without syncs"
             )
         if self.trainer.precision not in ("32-true", "64-true"):
-            raise ValueError(f"GNNPipe with precision={self.trainer.precision!r}: use '32-true' or '64-true'")
+            raise RefusalError(f"GNNPipe with precision={self.trainer.precision!r}: use '32-true' or '64-true'")
 
     def on_train_start(self) -> None:
         """Find this rank's stage."""
@@ -106,14 +107,16 @@ class GNNPipe(NodeClassifier):
         """Cut the graph in the first step, as rank 0 does. Later steps must bring the same nodes and edges."""
         if self._graph is not None:
             if graph.num_nodes != self._graph.num_nodes or not torch.equal(graph.edge_index, self._graph.edge_index):
-                raise ValueError("GNNPipe trains on one whole graph, but the loader has several; give it Graphs(graph)")
+                raise RefusalError(
+                    "GNNPipe trains on one whole graph, but the loader has several; give it Graphs(graph)"
+                )
             return
         world, strategy = self._world(), self.trainer.strategy
         parts = self.chunks if self.split == "layers" else world.size
         content = (graph.edge_index, graph.x, graph.y, counted(graph, "train_mask"))
         digest = hashlib.sha256(b"".join(tensor.cpu().numpy().tobytes() for tensor in content)).hexdigest()
         if not strategy.reduce_boolean_decision(strategy.broadcast(digest) == digest, all=True):
-            raise ValueError(
+            raise RefusalError(
                 "GNNPipe trains on one whole graph, but ranks have different ones; give each Graphs(graph)"
             )
         # Eigenvectors may differ between machines.

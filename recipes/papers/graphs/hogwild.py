@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 from torch_geometric.data import Batch, Data
 
+from lightning_dopt.errors import RefusalError
+
 from ..experiment import Row, command, fit
 from .data import Chains
 from .energy import Energy, EnergyGNN, derivatives
@@ -33,7 +35,7 @@ class Clock:
 
     def __init__(self, graph: Data, delay: int, seed: int = 0) -> None:
         if delay < 0:
-            raise ValueError(f"Clock(delay={delay}): must not be negative")
+            raise RefusalError(f"Clock(delay={delay}): must not be negative")
         self.delay, self.now, self.device = delay, 0, graph.x.device
         self.generator = torch.Generator().manual_seed(seed)
         self.awake = torch.ones(graph.num_nodes, dtype=torch.bool, device=self.device)

@@ -15,6 +15,7 @@ from torch_geometric.data import Data
 from torch_geometric.nn import GCN2Conv
 
 from lightning_dopt.comm import Comm, World
+from lightning_dopt.errors import RefusalError
 
 from .data import counted
 from .module import normalized
@@ -113,7 +114,7 @@ class Stage:
 
     def __init__(self, net: GCNII, world: World) -> None:
         if len(net.layers) < world.size:
-            raise ValueError(f"GCNII(layers={len(net.layers)}): a pipeline needs one for each of {world.size} ranks")
+            raise RefusalError(f"GCNII(layers={len(net.layers)}): a pipeline needs one for each of {world.size} ranks")
         self.net, self.world = net, world
         self.layers = self._layers_of(world.rank)
         self.is_first, self.is_last = world.rank == 0, world.rank == world.size - 1

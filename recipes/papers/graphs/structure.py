@@ -13,6 +13,8 @@ from scipy.sparse import csgraph
 from scipy.sparse.linalg import eigsh
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
+
 T = TypeVar("T")
 Partition = Literal["spectral", "bandwidth", "random"]
 DENSE = 3000
@@ -94,7 +96,7 @@ def partition(edges: Tensor, nodes: int, parts: int, method: Partition = "spectr
         ValueError: an unknown method, or more parts than nodes.
     """
     if not 1 <= parts <= nodes:
-        raise ValueError(f"partition(parts={parts}): must be between 1 and the number of nodes, {nodes}")
+        raise RefusalError(f"partition(parts={parts}): must be between 1 and the number of nodes, {nodes}")
     adjacency = _adjacency(edges.cpu().numpy(), nodes)
     adjacency = adjacency.maximum(adjacency.T).tocsr()
     if method == "spectral":
@@ -104,7 +106,7 @@ def partition(edges: Tensor, nodes: int, parts: int, method: Partition = "spectr
     elif method == "random":
         groups = np.array_split(np.random.default_rng(0).permutation(nodes), parts)
     else:
-        raise ValueError(f"partition={method!r}: must be 'spectral', 'bandwidth' or 'random'")
+        raise RefusalError(f"partition={method!r}: must be 'spectral', 'bandwidth' or 'random'")
     owners = np.empty(nodes, np.int64)
     for part, group in enumerate(groups):
         owners[group] = part

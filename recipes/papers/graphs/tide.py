@@ -23,6 +23,8 @@ from torch_geometric.data import Batch, Data
 from torch_geometric.nn import GCNConv
 from torch_geometric.nn.conv.gcn_conv import gcn_norm
 
+from lightning_dopt.errors import RefusalError
+
 from ..digits import CLASSES, PIXELS, mlp
 from ..experiment import Row, command, fit
 from .data import Graphs, digit_graph
@@ -92,7 +94,7 @@ class ReferenceTIDE(nn.Module):
             ValueError: a batch of several graphs, which would share their eigenvectors.
         """
         if isinstance(graph, Batch) and graph.num_graphs > 1:
-            raise ValueError(f"ReferenceTIDE: takes one graph, got {graph.num_graphs}; use batch_size=1, or TIDE")
+            raise RefusalError(f"ReferenceTIDE: takes one graph, got {graph.num_graphs}; use batch_size=1, or TIDE")
         nodes, dtype = graph.num_nodes, graph.x.dtype
         once = gcn_norm(graph.edge_index, None, nodes, add_self_loops=False, dtype=dtype)
         edges, weights = gcn_norm(*once, nodes, dtype=dtype)

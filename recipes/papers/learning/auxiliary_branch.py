@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, interpolate
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 
 from ..digits import CLASSES, digits
@@ -121,7 +122,7 @@ class Detector(LightningModule):
     def __init__(self, auxiliary: Auxiliary = "branch", weight: float = 0.25, lr: float = 0.03) -> None:
         super().__init__()
         if auxiliary not in ("none", "heads", "branch"):
-            raise ValueError(f"Detector(auxiliary={auxiliary!r}): must be 'none', 'heads' or 'branch'")
+            raise RefusalError(f"Detector(auxiliary={auxiliary!r}): must be 'none', 'heads' or 'branch'")
         self.weight, self.lr, self.backbone = weight, lr, backbone()
         channels = self.backbone.feature_info.channels()
         self.head = Head(channels)

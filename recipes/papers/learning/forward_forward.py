@@ -21,6 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import normalize, one_hot, softplus
 
+from lightning_dopt.errors import RefusalError
+
 from ..digits import CLASSES, PIXELS, Classifier, Digits, accuracy, mlp
 from ..experiment import Row, command, fit
 from .schedule import decaying
@@ -78,7 +80,7 @@ class ForwardForward(Classifier):
     ) -> None:
         super().__init__(Goodness(features, classes, widths), lr)
         if collaboration not in ("none", "before", "all"):
-            raise ValueError(f"ForwardForward(collaboration={collaboration!r}): must be 'none', 'before' or 'all'")
+            raise RefusalError(f"ForwardForward(collaboration={collaboration!r}): must be 'none', 'before' or 'all'")
         self.collaboration, self.threshold = collaboration, threshold
 
     def losses(self, inputs: Tensor, right: Tensor, wrong: Tensor) -> Tensor:

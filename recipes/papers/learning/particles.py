@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.comm import Comm, SimulatedWorld, World, lockstep
+from lightning_dopt.errors import RefusalError
 
 from ..experiment import Row, command
 
@@ -37,7 +38,7 @@ def consensus(particles: Tensor, losses: Tensor, alpha: float, world: World) -> 
     exponents = torch.where(finite, -alpha * losses, -torch.inf)
     largest = yield world.all_reduce_max(exponents.max().reshape(1), "consensus")
     if not largest.isfinite():
-        raise ValueError("consensus: no particle has a finite loss; start elsewhere, or with less noise")
+        raise RefusalError("consensus: no particle has a finite loss; start elsewhere, or with less noise")
     weights = (exponents - largest).exp()[finite].to(particles.dtype)
     sums = yield world.all_reduce(torch.cat([weights @ particles[finite], weights.sum().reshape(1)]), "consensus")
     return sums[:-1] / sums[-1]

@@ -15,6 +15,8 @@ from sklearn.gaussian_process import GaussianProcessRegressor
 from sklearn.gaussian_process.kernels import Matern
 from sklearn.kernel_approximation import RBFSampler
 
+from lightning_dopt.errors import RefusalError
+
 Array = NDArray[np.float64]
 
 
@@ -34,7 +36,7 @@ class Queries:
         """
         value = float(self.function(point))
         if not math.isfinite(value):
-            raise ValueError(f"the function returned {value} in query {len(self.values) + 1}; it must be finite")
+            raise RefusalError(f"the function returned {value} in query {len(self.values) + 1}; it must be finite")
         self.points.append(point.copy())
         self.values.append(value)
         return value

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.comm import Comm, SimulatedWorld, World, lockstep
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.sharded.experts import record_routes
 
 from ...llm.data import text_files
@@ -81,7 +82,7 @@ def generate(model: Any, prompts: Tensor, new: int, placement: Tensor, world: Wo
         ValueError: a token has several experts in a layer.
     """
     if model.config.num_experts_per_tok != 1:
-        raise ValueError(f"generate: a token stays with one expert, but it has {model.config.num_experts_per_tok}")
+        raise RefusalError(f"generate: a token stays with one expert, but it has {model.config.num_experts_per_tok}")
     text = torch.nn.functional.pad(prompts, (0, new))
     context, ranks = _Context(model, *text.shape), torch.arange(world.size)[:, None]
     for position in range(text.shape[1] - 1):

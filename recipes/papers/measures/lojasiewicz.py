@@ -14,6 +14,7 @@ import torch
 
 from lightning_dopt.contrib.measures import fit_lojasiewicz
 from lightning_dopt.contrib.measures.lojasiewicz import Inequality
+from lightning_dopt.errors import RefusalError
 
 from ..experiment import Row, command
 from .landscape import Parity, parities
@@ -48,7 +49,7 @@ def compare(seed: int, steps: int = 2000, samples: int = 24, lr: float = 0.05) -
             optimizer.step()
         fit = fit_lojasiewicz(losses, norms, min(losses))  # as that code does: more samples are not fitted to 0
         if fit is None:
-            raise ValueError(f"steps={steps}: must be enough for two different losses")
+            raise RefusalError(f"steps={steps}: must be enough for two different losses")
         rows.append(
             {
                 "pictures": str(count),

@@ -16,6 +16,7 @@ from torch.nn.functional import cross_entropy, leaky_relu
 
 from lightning_dopt.callbacks import Teleport
 from lightning_dopt.contrib.measures.teleport import Weights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.tools import check_choice, check_int
@@ -79,14 +80,14 @@ class Teleports(Teleport):
             "Teleports", "objective", objective, ("gradient", "more curvature", "less curvature")
         )
         if objective != "gradient" and group != "linear":
-            raise ValueError(f"Teleports(objective={objective!r}): needs group='linear'")
+            raise RefusalError(f"Teleports(objective={objective!r}): needs group='linear'")
         self._left: set[int] = set()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Refuse replicas: they differ after the first step, and their anchors and memories would not move."""
         super().setup(trainer, pl_module, stage)
         if stage == "fit" and self.at - {0} and isinstance(trainer.strategy, ReplicaStrategy):
-            raise ValueError(f"Teleports(at={sorted(self.at)}): moves after the first step need 'ddp' or one device")
+            raise RefusalError(f"Teleports(at={sorted(self.at)}): moves after the first step need 'ddp' or one device")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note the moves to come. A checkpoint of a step is from before its move."""
@@ -133,7 +134,7 @@ def _rescale(state: dict[str, Any], factor: Tensor) -> None:
         if name in POWERS and value is not None:
             value.div_(factor ** POWERS[name])
         elif name not in (*POWERS, "step"):
-            raise ValueError(f"Teleports: cannot move the optimizer's state {name!r}; use SGD, Adam or Adagrad")
+            raise RefusalError(f"Teleports: cannot move the optimizer's state {name!r}; use SGD, Adam or Adagrad")
 
 
 class _Restart(Callback):

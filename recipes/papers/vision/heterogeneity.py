@@ -46,6 +46,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from lightning_dopt import Int8, TopK, plans
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology import Complete, OnePeerExponential, Ring, Tree
 
 from ...options import Options
@@ -131,7 +132,7 @@ def images(data: str, alpha: float, batch_size: int, seed: int) -> ImageData:
         root = Path(data).expanduser()
         there = [n for n in ("fashion_mnist", "cifar10") if files.find(n, root) is not None]
         if not there:
-            raise ValueError(f"--data {data}: neither 'digits' nor a folder with files of Fashion-MNIST or CIFAR-10")
+            raise RefusalError(f"--data {data}: neither 'digits' nor a folder with files of Fashion-MNIST or CIFAR-10")
         name = there[0]
     return ImageData(
         dataset=name,  # type: ignore[arg-type]  # one of its choices

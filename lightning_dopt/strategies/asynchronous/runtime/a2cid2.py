@@ -7,6 +7,7 @@ import math
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.rates import rates
 from lightning_dopt.topology.weights import UndirectedGraph
@@ -52,7 +53,7 @@ class Acid(PairRule):
             ValueError: a graph that is directed or not connected, the complete graph, or fewer than two nodes.
         """
         if not isinstance(topology, UndirectedGraph):
-            raise ValueError(f"Acid.of(topology={topology!r}): must be an undirected graph other than Complete()")
+            raise RefusalError(f"Acid.of(topology={topology!r}): must be an undirected graph other than Complete()")
         known = rates(topology, n, total=check_float("Acid.of", "rate", rate, 0.0, open_low=True) * n / 2)
         return cls(known.eta, known.momentum_step)
 

@@ -19,6 +19,7 @@ from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.engine import equal
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors, Lane, gathered
 from lightning_dopt.topology.base import Topology
 
@@ -134,9 +135,9 @@ class AsyncGossip:
         self._collective(lambda: dist.all_reduce(mine, dist.ReduceOp.MAX, group=self._exchange.group))
         index, any_started, all_started, largest, smallest = mine.tolist()
         if largest != -smallest:
-            raise ValueError(f"AsyncGossip.start: ranks have between {-smallest} and {largest} parameters")
+            raise RefusalError(f"AsyncGossip.start: ranks have between {-smallest} and {largest} parameters")
         if any_started != -all_started:
-            raise ValueError("AsyncGossip.start: some ranks have loaded a state and others have not")
+            raise RefusalError("AsyncGossip.start: some ranks have loaded a state and others have not")
         self._prepare(index / self._per_gradient)
         self._index, self._steps_at_start, self._since_step = index, self.steps, 0
         self._exchange.start(index)
@@ -301,9 +302,11 @@ class AsyncGossip:
             raise RuntimeError("AsyncGossip.load_state_dict: call stop() first")
         state = migrated("asynchronous gossip", state)
         if state["momentum"] != self.momentum:
-            raise ValueError(f"AsyncGossip(momentum={self.momentum!r}): the state was saved with {state['momentum']!r}")
+            raise RefusalError(
+                f"AsyncGossip(momentum={self.momentum!r}): the state was saved with {state['momentum']!r}"
+            )
         if set(state["x"]) != set(self.flat.tensors):
-            raise ValueError("AsyncGossip.load_state_dict: the state holds other parameters")
+            raise RefusalError("AsyncGossip.load_state_dict: the state holds other parameters")
         self.steps, self._index = int(state["steps"]), int(state["index"])
         time = self._index / self._per_gradient
         self._states = [self.rule.begin(_flattened(lane, state["x"]), time) for lane in self.flat.lanes]

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.rates import rates
 from lightning_dopt.topology.weights import UndirectedGraph
@@ -72,7 +73,7 @@ class Dadao(PairRule):
             ValueError: a graph that is directed or not connected, the complete graph, or fewer than two nodes.
         """
         if not isinstance(topology, UndirectedGraph):
-            raise ValueError(f"Dadao(topology={topology!r}): must be an undirected graph other than Complete()")
+            raise RefusalError(f"Dadao(topology={topology!r}): must be an undirected graph other than Complete()")
         return rates(topology, n).exchange_rate * 2 / n
 
     def flow(self) -> Tensor:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.random import key
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import reachable
 from lightning_dopt.topology.base import Topology
 
@@ -17,10 +18,10 @@ def edges(topology: Topology, n: int) -> list[tuple[int, int]]:
     topology.check(n)
     name = repr(topology)
     if topology.directed or topology.period(n) != 1:
-        raise ValueError(f"edges(topology={name}): must be a fixed undirected graph, such as Ring()")
+        raise RefusalError(f"edges(topology={name}): must be a fixed undirected graph, such as Ring()")
     links = [topology.neighbors(n, i) for i in range(n)]
     if missing := set(range(n)) - reachable(links):
-        raise ValueError(f"edges(topology={name}): rank {min(missing)} of {n} cannot be reached from rank 0")
+        raise RefusalError(f"edges(topology={name}): rank {min(missing)} of {n} cannot be reached from rank 0")
     return [(i, j) for i in range(n) for j in links[i] if i < j]
 
 

@@ -18,6 +18,7 @@ from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
 from lightning_dopt.checkpoints.format import FORMAT, stamp
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD
 from lightning_dopt.sync.pace import ROUNDING, LocalSteps
 
@@ -217,11 +218,13 @@ class Hub:
         state = migrated("hub", state)
         rule = as_begun(state["identity"]["rule"], state["defaults"], self.rule)
         if rule is None:
-            raise ValueError(f"Hub(rule={self.rule!r}): the state was saved with {state['rule']}")
+            raise RefusalError(f"Hub(rule={self.rule!r}): the state was saved with {state['rule']}")
         if difference(state["identity"]["local_steps"], self.local_steps, "local_steps"):
-            raise ValueError(f"Hub(local_steps={self.local_steps!r}): the state was saved with {state['local_steps']}")
+            raise RefusalError(
+                f"Hub(local_steps={self.local_steps!r}): the state was saved with {state['local_steps']}"
+            )
         if len(state["pushes"]) != self.n:
-            raise ValueError(f"Hub(n={self.n}): the state was saved with {len(state['pushes'])} workers")
+            raise RefusalError(f"Hub(n={self.n}): the state was saved with {len(state['pushes'])} workers")
         if rule is not self.rule:
             say_continues(repr(rule), repr(self.rule))
             self.rule, self._defaults = rule, state["defaults"]
@@ -257,4 +260,4 @@ def check_hub(rule: HubRule, n: int, local_steps: LocalSteps) -> None:
     """
     rule.weights.check(n)
     if local_steps.speeds is not None and len(local_steps.speeds) != n:
-        raise ValueError(f"LocalSteps(speeds={local_steps.speeds!r}): must be {n} numbers, one per worker")
+        raise RefusalError(f"LocalSteps(speeds={local_steps.speeds!r}): must be {n} numbers, one per worker")

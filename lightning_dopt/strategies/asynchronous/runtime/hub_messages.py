@@ -15,6 +15,7 @@ from lightning_dopt.compress import Budget, Identity, Phases
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback, Memory, as_compressor
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
 from .hub_rules import HubRule
@@ -108,7 +109,7 @@ class PushCodec:
         """
         state = migrated("push", state)
         if difference(state["identity"]["codec"], self.codec, "codec"):
-            raise ValueError(f"AsyncLocal(codec={self.codec!r}): the state was saved with {state['codec']}")
+            raise RefusalError(f"AsyncLocal(codec={self.codec!r}): the state was saved with {state['codec']}")
         for own, saved in zip(self._state, state["lanes"], strict=True):
             for name, tensor in own.items():
                 tensor.copy_(saved[name])
@@ -122,9 +123,9 @@ def check_codec(owner: str, codec: Codec | None, rule: HubRule) -> tuple[Compres
     """
     compressor, memory = as_compressor(codec if codec is not None else Identity())
     if isinstance(compressor, Budget | Phases):
-        raise ValueError(f"{owner}(codec={codec!r}): needs rounds that are common to all ranks, a hub has none")
+        raise RefusalError(f"{owner}(codec={codec!r}): needs rounds that are common to all ranks, a hub has none")
     if memory is not None and not isinstance(memory, ErrorFeedback):
-        raise ValueError(f"{owner}(codec={codec!r}): must be a compressor, or ErrorFeedback(...) around one")
+        raise RefusalError(f"{owner}(codec={codec!r}): must be a compressor, or ErrorFeedback(...) around one")
     if rule.signal == "value" and not isinstance(compressor, Identity):
-        raise ValueError(f"{owner}(codec={codec!r}): compresses changes, but {rule!r} sends weights; use codec=None")
+        raise RefusalError(f"{owner}(codec={codec!r}): compresses changes, but {rule!r} sends weights; use codec=None")
     return compressor, memory

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD, DelayedNesterov
 
 from .hub_rules import Count, HubRule, OnArrival, StalenessWeights, TimeCorrected, Timer
@@ -56,7 +57,7 @@ def fedasync(lr: float = 0.6, power: float = 0.5) -> HubRule:
     Source: Xie et al., "Asynchronous Federated Optimization", arXiv 1903.03934; the default rate is ours.
     """
     if not 0.0 < lr <= 1.0:
-        raise ValueError(f"fedasync(lr={lr!r}): must be a number in (0, 1]")
+        raise RefusalError(f"fedasync(lr={lr!r}): must be a number in (0, 1]")
     return HubRule(OnArrival(), StalenessWeights(power), SGD(lr), signal="value")
 
 

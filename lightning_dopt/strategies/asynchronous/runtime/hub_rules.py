@@ -10,6 +10,7 @@ from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD, Outer
 
 
@@ -214,12 +215,12 @@ class TimeCorrected(HubWeights):
     def __init__(self, shares: Sequence[float] | None = None) -> None:
         self.shares = shares if shares is None else [float(s) for s in shares]
         if self.shares is not None and (min(self.shares, default=0.0) <= 0.0 or not isclose(sum(self.shares), 1.0)):
-            raise ValueError(f"TimeCorrected(shares={shares!r}): must be positive numbers that sum to 1")
+            raise RefusalError(f"TimeCorrected(shares={shares!r}): must be positive numbers that sum to 1")
 
     def check(self, n: int) -> None:
         """See :meth:`HubWeights.check`."""
         if self.shares is not None and len(self.shares) != n:
-            raise ValueError(f"TimeCorrected(shares={self.shares!r}): must be {n} numbers, one per worker")
+            raise RefusalError(f"TimeCorrected(shares={self.shares!r}): must be {n} numbers, one per worker")
 
     def weights(self, arrivals: Sequence[Arrival], n: int) -> list[float]:
         """See :meth:`HubWeights.weights`."""

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
 from .virtual import AsyncSimulation, Backward, VirtualNode
@@ -56,7 +57,7 @@ class MailboxSimulation(AsyncSimulation):
         owner = type(self).__name__
         topology.check(n)
         if topology.period(n) != 1:
-            raise ValueError(f"{owner}(topology={topology!r}): must be a fixed graph")
+            raise RefusalError(f"{owner}(topology={topology!r}): must be a fixed graph")
         super().__init__(n, init, backward, optimizer, seconds)
         self.every = check_int(owner, "every", every, 1)
         self.link_seconds = check_float(owner, "link_seconds", link_seconds, 0.0)

@@ -17,6 +17,7 @@ from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
+from lightning_dopt.errors import RefusalError
 
 from .edges import Matchings
 
@@ -60,10 +61,10 @@ class PairExchange:
         ledger: Ledger | None = None,
     ) -> None:
         if timeout <= timedelta(0):
-            raise ValueError(f"PairExchange(timeout={timeout!r}): must be longer than zero")
+            raise RefusalError(f"PairExchange(timeout={timeout!r}): must be longer than zero")
         self.max_ahead = check_int("PairExchange", "max_ahead", max_ahead, 1)
         if matchings.n != dist.get_world_size():
-            raise ValueError(
+            raise RefusalError(
                 f"PairExchange(matchings=<{matchings.n} ranks>): must be for world size {dist.get_world_size()}"
             )
         self.matchings, self.take, self.give, self.timeout = matchings, take, give, timeout

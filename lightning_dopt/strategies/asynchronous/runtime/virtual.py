@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 
 from .clock import EventClock
@@ -37,7 +38,7 @@ class VirtualNode:
         self.parameters: Replica = {k: t.detach().clone().requires_grad_() for k, t in tensors.items()}
         lanes = FlatTensors(self.parameters).lanes
         if len(lanes) != 1:
-            raise ValueError(f"VirtualNode(tensors=<{len(lanes)} kinds>): needs parameters of one dtype and device")
+            raise RefusalError(f"VirtualNode(tensors=<{len(lanes)} kinds>): needs parameters of one dtype and device")
         self.fields = lanes[0].fields
         self.x = lanes[0].live
         """All parameters as one flat vector; the parameters are views of it."""
@@ -151,5 +152,5 @@ def seconds_of(owner: str, seconds: float | Sequence[float], n: int) -> list[flo
     """
     out = [float(seconds)] * n if isinstance(seconds, (int, float)) else list(seconds)
     if len(out) != n:
-        raise ValueError(f"{owner}(seconds={seconds!r}): must be one number or {n} numbers")
+        raise RefusalError(f"{owner}(seconds={seconds!r}): must be one number or {n} numbers")
     return [check_float(owner, "seconds", s, 0.0, open_low=True) for s in out]

@@ -9,6 +9,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
+
 from .losses import Losses, Tensors, filled
 
 Order = Literal["second", "first"]
@@ -62,7 +64,7 @@ class SecondOrder(Curvature):
         self._gradient = found
         filled(found, losses.lower, "lower")
         if not trusted and _once_only(found):
-            raise ValueError(
+            raise RefusalError(
                 "order='second': lower_loss uses an operation that is differentiable only once; use order='first'"
             )
 
@@ -78,7 +80,7 @@ class SecondOrder(Curvature):
             if g is not None and g.requires_grad
         ]
         if not pairs:
-            raise ValueError(
+            raise RefusalError(
                 "order='second': lower_loss is linear in the lower parameters, so it has no minimum, or has no second "
                 "derivative; then use order='first'"
             )
@@ -89,7 +91,7 @@ class SecondOrder(Curvature):
             text = " ".join(str(error).split())
             if not any(word in text for word in ("not implemented", "twice", "double backward")):
                 raise
-            raise ValueError(
+            raise RefusalError(
                 f"order='second': lower_loss uses an operation without second derivative; use order='first' ({text})"
             ) from error
         return filled(found, wanted)

@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_dopt._utils.tensors import wide
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.plan import Plan
 
@@ -97,7 +98,7 @@ class BilevelEngine(Engine):
         for engine in (self, *self.levels.values()):
             engine.shares_start = False  # every level averages its variables
         if any(engine.passes == 2 for engine in self.levels.values()):
-            raise ValueError(
+            raise RefusalError(
                 "BilevelEngine: a level's correction needs a second pass, which bilevel steps do not support"
             )
 
@@ -225,7 +226,7 @@ class BilevelEngine(Engine):
         Raises:
             ValueError: always.
         """
-        raise ValueError(f"Engine.skip(steps={steps}): bilevel steps cannot be skipped")
+        raise RefusalError(f"Engine.skip(steps={steps}): bilevel steps cannot be skipped")
 
     def close(self) -> None:
         """See :meth:`Engine.close`."""
@@ -269,13 +270,13 @@ def check_levels(lower: Mapping[str, Tensor], upper: Mapping[str, Tensor]) -> No
     """
     for level, parameters in (("lower", lower), ("upper", upper)):
         if not parameters:
-            raise ValueError(
+            raise RefusalError(
                 f"the {level} level has no trainable parameters: {level}_parameters must give at least one"
             )
     shared = {id(t) for t in lower.values()} & {id(t) for t in upper.values()}
     twice = [name for name, t in lower.items() if id(t) in shared] + sorted(set(lower) & set(upper))
     if twice:
-        raise ValueError(f"parameter {twice[0]!r} is on both levels; remove it from one of them")
+        raise RefusalError(f"parameter {twice[0]!r} is on both levels; remove it from one of them")
 
 
 def _selections(plan: Plan, parameters: Mapping[str, Tensor]) -> list[list[str]]:

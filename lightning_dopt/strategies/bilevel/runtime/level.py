@@ -8,6 +8,7 @@ from lightning_dopt._utils.checks import check_choice, check_flag, check_int
 from lightning_dopt._utils.part import Part, as_part
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import Correction, ExactDiffusion, Extra, GradientTracking, LocalTracking, MovingAverage
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans.gossip import Order, gossip
 from lightning_dopt.topology import Complete, Lazy, Ring
@@ -87,7 +88,7 @@ class Level(Part):
         every = self.sync_every if self.sync_every is not None else sync_every
         chosen, order = _correction(self.correction, every)
         if every > 1 and isinstance(chosen, (Extra, GradientTracking)):
-            raise ValueError(
+            raise RefusalError(
                 f"{owner}({option}={self.correction!r}, sync_every={every}): syncs in every step; for local steps use 'ed' or 'gt'"
             )
         if isinstance(chosen, Extra) and isinstance(own_topology, Lazy):

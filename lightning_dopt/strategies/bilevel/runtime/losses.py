@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_dopt._utils.patch import kept_values
 from lightning_dopt._utils.random import forked_random, random_state, set_random_state
 from lightning_dopt.compress._precision import StepPrecision
+from lightning_dopt.errors import RefusalError
 
 Loss = Callable[[], Tensor]
 Tensors = list[Tensor]
@@ -104,14 +105,14 @@ def filled(gradients: Sequence[Tensor | None], tensors: Sequence[Tensor], level:
         ValueError: with ``level``, if all gradients are missing.
     """
     if level and all(g is None for g in gradients):
-        raise ValueError(f"{level}_loss depends on no {level} parameter, so there is nothing to minimise")
+        raise RefusalError(f"{level}_loss depends on no {level} parameter, so there is nothing to minimise")
     return [torch.zeros_like(t) if g is None else g.detach() for g, t in zip(gradients, tensors, strict=True)]
 
 
 def _checked(name: str, value: Tensor) -> Tensor:
     if not isinstance(value, Tensor) or value.numel() != 1:
         what = f"shape {tuple(value.shape)}" if isinstance(value, Tensor) else repr(value)
-        raise ValueError(f"{name}: must return a tensor with one element, got {what}")
+        raise RefusalError(f"{name}: must return a tensor with one element, got {what}")
     if not value.requires_grad:
-        raise ValueError(f"{name}: its value depends on no trainable parameter, or was computed without gradients")
+        raise RefusalError(f"{name}: its value depends on no trainable parameter, or was computed without gradients")
     return value.reshape(())

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.func import grad_and_value, vjp
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.errors import RefusalError
 
 State = dict[str, Tensor]
 
@@ -85,7 +86,7 @@ def _check_repeated(again: State, before: State, number: int) -> None:
     """Refuse a step that is not repeatable, which would give the gradient of no run. Rounding may differ under a transform."""
     for name, tensor in before.items():
         if (again[name] - tensor).norm() > torch.finfo(tensor.dtype).eps ** 0.5 * tensor.norm():
-            raise ValueError(
+            raise RefusalError(
                 f"replay(step=...): gives another {name!r} when step {number} is repeated; seed its batches and dropout by the "
                 "number of the step"
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import OnNonfinite, Plan
 
 from .curvature import Difference, Order
@@ -64,13 +65,13 @@ class BilevelPlan(Plan):
         self.auxiliary_steps = check_int(name, "auxiliary_steps", auxiliary_steps, 1)
         self.auxiliary_lr = auxiliary_lr
         if sweep == "jacobi" and (lower_steps, auxiliary_steps) != (1, 1):
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(sweep='jacobi', lower_steps={lower_steps}, auxiliary_steps={auxiliary_steps}): must be 1 each"
             )
         for level, plan in self.levels().items():
             for sync in plan:
                 if sync.what.slot not in _SLOTS:
-                    raise ValueError(f"{name}({level}=...): a level syncs {', '.join(_SLOTS)}, not {sync.what.slot}")
+                    raise RefusalError(f"{name}({level}=...): a level syncs {', '.join(_SLOTS)}, not {sync.what.slot}")
 
     def levels(self) -> dict[str, Plan]:
         """The three plans by level, in the order of their steps."""
@@ -104,10 +105,10 @@ class BilevelPlan(Plan):
             try:
                 plan.check(n)
             except ValueError as error:
-                raise ValueError(f"{level} level: {error}") from error
+                raise RefusalError(f"{level} level: {error}") from error
             if max(abs(share - 1 / n) for share in plan.means(n)) > 1e-9:
                 topology = next(s.topology for s in plan if s.what.slot == "parameters")
-                raise ValueError(
+                raise RefusalError(
                     f"{level} level: {topology!r} with {n} ranks preserves a weighted mean; bilevel methods need a "
                     "doubly stochastic topology"
                 )

@@ -15,6 +15,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import gathered
 
 from .world import ElasticWorld
@@ -160,7 +161,9 @@ class ElasticEngine(Engine):
         """
         state = migrated("engine", state)
         if self._follow(state) is not None:
-            raise ValueError(f"the other workers have a different plan: {state['plan']}, this worker has {self.plan!r}")
+            raise RefusalError(
+                f"the other workers have a different plan: {state['plan']}, this worker has {self.plan!r}"
+            )
         self.step = self.world.step = int(state["step"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):
             runner.rounds = int(saved["rounds"])
@@ -257,7 +260,7 @@ class ElasticRounds:
             engine.resize()
             rows = world.gather_numbers([*engine.stamp, int(engine.written), int(contributes)])
             if any(row[:-2] != rows[world.rank][:-2] for row in rows):
-                raise ValueError(
+                raise RefusalError(
                     f"step {engine.step}: the members of the round have different plans or are at different steps"
                 )
             world.set_contributors([rank for rank, row in enumerate(rows) if row[-1]] or range(world.size))

@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 from lightning_dopt._utils.tensors import map_tensors, tensors
+from lightning_dopt.errors import RefusalError
 
 
 def cut_batch(batch: Any, microbatches: int) -> tuple[list[Any], list[float]]:
@@ -20,7 +21,7 @@ def cut_batch(batch: Any, microbatches: int) -> tuple[list[Any], list[float]]:
     """
     total = samples(batch)
     if total < microbatches:
-        raise ValueError(f"a batch of {total} samples cannot be cut into {microbatches} micro-batches")
+        raise RefusalError(f"a batch of {total} samples cannot be cut into {microbatches} micro-batches")
     ends = [total * k // microbatches for k in range(microbatches + 1)]
     spans = list(pairwise(ends))
     return [samples_in(batch, first, last) for first, last in spans], [(last - first) / total for first, last in spans]
@@ -34,7 +35,7 @@ def samples(batch: Any) -> int:
     """
     sizes = sorted({len(t) for t in tensors(batch) if t.dim()})
     if len(sizes) != 1:
-        raise ValueError(f"a batch must have tensors of one length along their first dimension, not {sizes}")
+        raise RefusalError(f"a batch must have tensors of one length along their first dimension, not {sizes}")
     return sizes[0]
 
 

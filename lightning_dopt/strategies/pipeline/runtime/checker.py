@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from lightning_dopt.errors import RefusalError
+
 from .program import COMPUTE, Action, Program, last_actions
 
 Message = tuple[str, int, int, int]
@@ -54,9 +56,9 @@ def check(program: Program, forward: float = 1.0, backward: float = 2.0, gradien
         ValueError: The program is wrong; the message names the schedule, the rank, the action and what is missing.
     """
     if forward <= 0 or backward <= 0:
-        raise ValueError(f"check(forward={forward!r}, backward={backward!r}): must be above 0")
+        raise RefusalError(f"check(forward={forward!r}, backward={backward!r}): must be above 0")
     if gradient_sum < 0:
-        raise ValueError(f"check(gradient_sum={gradient_sum!r}): must be at least 0")
+        raise RefusalError(f"check(gradient_sum={gradient_sum!r}): must be at least 0")
     _check_placement(program)
     _check_counts(program)
     for rank in range(program.ranks):
@@ -75,7 +77,7 @@ def message_of(action: Action) -> Message | None:
 
 
 def _wrong(program: Program, text: str) -> ValueError:
-    return ValueError(f"program '{program.name}': {text}")
+    return RefusalError(f"program '{program.name}': {text}")
 
 
 def _check_placement(program: Program) -> None:

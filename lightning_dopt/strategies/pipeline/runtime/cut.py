@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_choice, check_int
+from lightning_dopt.errors import RefusalError
 
 from .balance import balanced, measured_times, parameter_counts
 from .families import BlockStage, Family, family_of, family_units
@@ -62,16 +63,16 @@ def cut(
     """
     check_choice("cut", "balance", balance, ("parameters", "time"))
     if (stages is None) == (at is None):
-        raise ValueError(f"cut(stages={stages!r}, at={at!r}): give exactly one of them")
+        raise RefusalError(f"cut(stages={stages!r}, at={at!r}): give exactly one of them")
     if balance == "time" and (stages is None or example is None):
-        raise ValueError("cut(balance='time'): needs stages=... and example=..., an input to measure with")
+        raise RefusalError("cut(balance='time'): needs stages=... and example=..., an input to measure with")
     units, build = _plan(model, at, example, _kind(model, how))
     if at is not None:
         starts = _starts(model, units, at)
     else:
         count = check_int("cut", "stages", stages, 1)
         if count > len(units):
-            raise ValueError(f"cut(stages={count!r}): the model has only {len(units)} modules")
+            raise RefusalError(f"cut(stages={count!r}): the model has only {len(units)} modules")
         if balance == "time" and example is not None:
             starts = balanced(measured_times(model, units, example, device=device), count)
         else:
@@ -94,7 +95,7 @@ def _kind(model: nn.Module, how: How) -> str:
         needs = (
             "an nn.Sequential without hooks" if kind == "sequential" else "of a class registered with register_family"
         )
-        raise ValueError(f"cut(model={type(model).__name__}, how={how!r}): must be {needs}")
+        raise RefusalError(f"cut(model={type(model).__name__}, how={how!r}): must be {needs}")
     return kind
 
 
@@ -138,18 +139,18 @@ def _starts(model: nn.Module, units: Sequence[Unit], at: Sequence[int | str]) ->
     starts = [0]
     for where in at:
         if isinstance(where, int) and not isinstance(model, nn.Sequential):
-            raise ValueError(
+            raise RefusalError(
                 f"cut(at={list(at)!r}): {type(model).__name__} is not an nn.Sequential, use names instead of {where}"
             )
         if isinstance(where, int) and not 0 < where < len(names):
-            raise ValueError(f"cut(at={list(at)!r}): {where} must be an index from 1 to {len(names) - 1}")
+            raise RefusalError(f"cut(at={list(at)!r}): {where} must be an index from 1 to {len(names) - 1}")
         name = names[where] if isinstance(where, int) else where
         found = [k for k, (unit, _) in enumerate(units) if unit == name or unit.startswith(f"{name}.")]
         if not found:
             known = ", ".join(unit for unit, _ in units)
-            raise ValueError(f"cut(at={list(at)!r}): no module {name!r} can begin a stage; possible are {known}")
+            raise RefusalError(f"cut(at={list(at)!r}): no module {name!r} can begin a stage; possible are {known}")
         if found[0] <= starts[-1]:
-            raise ValueError(
+            raise RefusalError(
                 f"cut(at={list(at)!r}): the stage that begins with {name!r} would leave no modules for the stage before it"
             )
         starts.append(found[0])

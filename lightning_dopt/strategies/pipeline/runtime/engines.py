@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.comm.host import on_host
+from lightning_dopt.errors import RefusalError
 
 from .links import Link
 from .p2p import BOTH
@@ -61,14 +62,14 @@ def make_pipeline(
     links = {"activation_link": activation_link, "gradient_link": gradient_link}
     given = [f"{name}={link!r}" for name, link in links.items() if link is not None]
     if engine == "torch" and given:
-        raise ValueError(
+        raise RefusalError(
             f"make_pipeline(engine='torch', {given[0]}): torch sends tensors uncompressed; use engine='native'"
         )
     known = program.name in TORCH_SCHEDULES and available(program.name)
     far = [p.device for stage in stages for p in stage.parameters() if not on_host(p)]
     served = not far or "nccl" in dist.get_backend(group)
     if engine == "torch" and not served:
-        raise ValueError(
+        raise RefusalError(
             f"make_pipeline(engine='torch'): sends tensors from {far[0]}, which needs a group over '{BOTH}', not "
             f"{str(dist.get_backend(group))!r}; use engine='native'"
         )

@@ -16,6 +16,7 @@ from lightning_dopt._utils.tensors import wide
 from lightning_dopt.compress import EF21, Compressor
 from lightning_dopt.compress._wire import as_bytes, section
 from lightning_dopt.compress.base import numel
+from lightning_dopt.errors import RefusalError
 
 from .lazy import Batch, LazyLoader
 
@@ -73,11 +74,11 @@ class Link(Part, ABC):
 
     def __init__(self, codec: Compressor) -> None:
         if not isinstance(codec, Compressor):
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(codec={codec!r}): must be a compressor; links have their own memories"
             )
         if codec.adaptive:
-            raise ValueError(f"{type(self).__name__}(codec={codec!r}): must not change during training")
+            raise RefusalError(f"{type(self).__name__}(codec={codec!r}): must not change during training")
         self.codec = codec
 
     @abstractmethod
@@ -179,7 +180,7 @@ class Clapping(Link):
         check_choice("Clapping", "variant", variant, ("FC", "FU"))
         check_choice("Clapping", "init", init, ("dense", "zero"))
         if init == "zero" and variant == "FU":
-            raise ValueError("Clapping(init='zero'): needs variant='FC', the first message of 'FU' is dense")
+            raise RefusalError("Clapping(init='zero'): needs variant='FC', the first message of 'FU' is dense")
         self.variant, self.init = variant, init
         self.probability = check_float("Clapping", "probability", probability, 0.0, 1.0, open_low=True)
 
@@ -238,10 +239,10 @@ class AQSGD(Link):
     ) -> tuple[list[int], list[int], list[int]]:
         """Return the rows of new samples, the rows of known samples, and the indices of all."""
         if info.samples is None:
-            raise ValueError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
+            raise RefusalError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
         ids = [int(i) for i in info.samples.tolist()]
         if not shape or shape[0] != len(ids):
-            raise ValueError(
+            raise RefusalError(
                 f"AQSGD: an activation of shape {tuple(shape)} must have one row for each of {len(ids)} samples"
             )
         row = tuple(shape[1:])

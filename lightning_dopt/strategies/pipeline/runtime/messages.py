@@ -5,6 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
+
 from .links import Spec
 from .program import Program
 
@@ -37,7 +39,7 @@ def header_of(spec: Spec) -> Tensor:
         ValueError: More than ``DIMENSIONS`` dimensions.
     """
     if len(spec.shape) > DIMENSIONS:
-        raise ValueError(f"an activation of {len(spec.shape)} dimensions: at most {DIMENSIONS} can be sent")
+        raise RefusalError(f"an activation of {len(spec.shape)} dimensions: at most {DIMENSIONS} can be sent")
     fill = [0] * (DIMENSIONS - len(spec.shape))
     return torch.tensor([DTYPES.index(spec.dtype), len(spec.shape), *spec.shape, *fill], dtype=torch.int64)
 

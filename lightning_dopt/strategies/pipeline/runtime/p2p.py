@@ -17,6 +17,7 @@ from lightning_dopt.comm.groups import connect, device_backend, new_group
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.comm.world import Pending
+from lightning_dopt.errors import RefusalError
 
 T = TypeVar("T")
 
@@ -143,9 +144,9 @@ class ProcessP2P(P2P):
         if not dist.is_initialized():
             raise RuntimeError("Pipeline: call torch.distributed.init_process_group first")
         if group is not None and dist.get_rank(group) < 0:
-            raise ValueError(f"Pipeline(group=...): rank {dist.get_rank()} is not in this group")
+            raise RefusalError(f"Pipeline(group=...): rank {dist.get_rank()} is not in this group")
         if "gloo" not in str(dist.get_backend(group)):
-            raise ValueError(
+            raise RefusalError(
                 f"Pipeline(backend={dist.get_backend(group)!r}): needs 'gloo', or '{BOTH}' for torch's engine on GPUs"
             )
         super().__init__(dist.get_rank(group), dist.get_world_size(group))

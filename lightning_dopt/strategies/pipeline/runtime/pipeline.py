@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.comm import Ledger
 from lightning_dopt.comm.world import run
+from lightning_dopt.errors import RefusalError
 
 from .checker import Report, check
 from .links import Link
@@ -51,10 +52,10 @@ class _Pipeline(ABC):
     ) -> None:
         owner = type(self).__name__
         if len(stages) != program.stages:
-            raise ValueError(f"{owner}(stages=<{len(stages)}>): '{program.name}' has {program.stages} stages")
+            raise RefusalError(f"{owner}(stages=<{len(stages)}>): '{program.name}' has {program.stages} stages")
         for name, link in (("activation_link", activation_link), ("gradient_link", gradient_link)):
             if link is not None and not isinstance(link, Link):
-                raise ValueError(f"{owner}({name}={link!r}): must be a link such as Direct(codec), or None")
+                raise RefusalError(f"{owner}({name}={link!r}): must be a link such as Direct(codec), or None")
         self.links = [link for link in (activation_link, gradient_link) if link is not None]
         self.program = program
         self.report: Report = check(program)
@@ -104,7 +105,7 @@ class _Pipeline(ABC):
             SyncError: Another rank failed; the message names it.
         """
         if samples is None and any(link.by_sample for link in self.links):
-            raise ValueError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
+            raise RefusalError("AQSGD: needs the data set index of every sample: step(..., samples=...)")
         return self._run([runner.train(batch, fresh, samples) for runner in self.runners])
 
     def evaluate(self, batch: Any) -> Tensor:
@@ -213,7 +214,7 @@ class Pipeline(_Pipeline):
     ) -> None:
         p2p = self.p2p = ProcessP2P(timeout, group)
         if p2p.size != program.ranks:
-            raise ValueError(
+            raise RefusalError(
                 f"Pipeline(program=<'{program.name}' on {program.ranks} ranks>): the world size is {p2p.size}"
             )
         super().__init__(stages, program, loss, inputs, activation_link, gradient_link, seed, [p2p], context)

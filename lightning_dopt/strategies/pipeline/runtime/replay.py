@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import ignore, patched
+from lightning_dopt.errors import RefusalError
 
 
 class _ReachedNetwork(BaseException):
@@ -46,13 +47,13 @@ class Replay:
     ) -> None:
         found = dict(module.named_modules()).get(network)
         if found is None:
-            raise ValueError(f"Replay(network={network!r}): {type(module).__name__} has no such module")
+            raise RefusalError(f"Replay(network={network!r}): {type(module).__name__} has no such module")
         if not callable(getattr(module, step, None)):
-            raise ValueError(f"Replay(step={step!r}): {type(module).__name__} has no such method")
+            raise RefusalError(f"Replay(step={step!r}): {type(module).__name__} has no such method")
         inside = set(found.parameters())
         for name, parameter in module.named_parameters():
             if parameter.requires_grad and parameter not in inside and not others:
-                raise ValueError(f"Replay(network={network!r}): '{name}' is outside of it and would not be trained")
+                raise RefusalError(f"Replay(network={network!r}): '{name}' is outside of it and would not be trained")
         self.module, self.network, self.name, self.step = module, found, network, step
         self.batch_idx = 0
         """The ``batch_idx`` that the step gets, if it has this argument."""
@@ -76,9 +77,9 @@ class Replay:
             given = [*reached.given, *reached.named.values()]
             if len(given) != 1 or not isinstance(given[0], Tensor):
                 text = f"{self._where()}: must call {self._called()} with one tensor and nothing else"
-                raise ValueError(text) from None
+                raise RefusalError(text) from None
             return given[0]
-        raise ValueError(f"{self._where()}: does not call {self._called()}")
+        raise RefusalError(f"{self._where()}: does not call {self._called()}")
 
     def loss(self, output: Tensor, batch: Any) -> Tensor:
         """Return the loss of the step for a given output of the network.
@@ -96,10 +97,10 @@ class Replay:
         with self._network_is(answer, self.on_log):
             result = self._run(batch)
         if calls != 1:
-            raise ValueError(f"{self._where()}: must call {self._called()} once, not {calls} times")
+            raise RefusalError(f"{self._where()}: must call {self._called()} once, not {calls} times")
         value = result.get("loss") if isinstance(result, dict) else result
         if not isinstance(value, Tensor) or value.numel() != 1:
-            raise ValueError(
+            raise RefusalError(
                 f"{self._where()}: must return a loss, or a dictionary with 'loss', not {type(value).__name__}"
             )
         return value

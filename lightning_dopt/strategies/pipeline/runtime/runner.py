@@ -15,6 +15,7 @@ from lightning_dopt._utils.random import forked_random, key
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.errors import RefusalError
 
 from .batches import cut_batch, samples
 from .checker import message_of
@@ -243,7 +244,7 @@ class Runner:
             run.losses[pipe] = run.losses.get(pipe, torch.zeros((), dtype=torch.float64)) + y.detach().double().cpu()
         elif not isinstance(y, Tensor) or y.dtype not in DTYPES:
             kind = y.dtype if isinstance(y, Tensor) else type(y).__name__
-            raise ValueError(f"stage {stage}: its output must be one floating point tensor, not {kind}")
+            raise RefusalError(f"stage {stage}: its output must be one floating point tensor, not {kind}")
         elif self.program.local(pipe, stage):
             run.inputs[pipe, stage + 1, m] = y.detach()  # each stage has a backward of its own
         if run.train or (stage < last and not self.program.local(pipe, stage)):
@@ -263,7 +264,7 @@ class Runner:
         """The loss behind the auxiliary head of a stage, weighted like that of the model."""
         held = self.stages[pipe, stage]
         if not isinstance(held, StageWithHead):
-            raise ValueError(f"stage {stage}: has no auxiliary head, which schedule 'local' needs")
+            raise RefusalError(f"stage {stage}: has no auxiliary head, which schedule 'local' needs")
         device = next(tensors(run.parts[m])).device
         with self.context(), _random(self.seed, self.draws, self.program.stages + 1 + stage, m, device):
             output = held.head(y)
@@ -315,7 +316,7 @@ class Runner:
                 run.learned[place] = spec
                 self.p2p.isend(peer, self._tag("shape of activation", pipe, boundary, m), header_of(spec), "shapes")
             elif known != spec:
-                raise ValueError(
+                raise RefusalError(
                     f"stage {boundary}: its output has shape {tuple(spec.shape)} and {spec.dtype}, but a batch of the same shape "
                     f"gave {tuple(known.shape)} and {known.dtype} before"
                 )

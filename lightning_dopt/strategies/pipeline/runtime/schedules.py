@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_int
+from lightning_dopt.errors import RefusalError
 
 from .program import Action, Program
 from .torch_schedules import ONE_STAGE, TORCH_SCHEDULES, torch_program
@@ -38,7 +39,7 @@ def make_program(schedule: Schedule, ranks: int, microbatches: int, chunks: int 
     """
     check_choice("make_program", "schedule", schedule, SCHEDULES)
     if schedule not in CHUNKED and chunks is not None:
-        raise ValueError(f"make_program(chunks={chunks!r}): only for {', '.join(CHUNKED)}")
+        raise RefusalError(f"make_program(chunks={chunks!r}): only for {', '.join(CHUNKED)}")
     if schedule == "interleaved":
         return interleaved(ranks, microbatches, 2 if chunks is None else chunks)
     if schedule in TORCH_SCHEDULES and schedule not in ONE_STAGE:
@@ -95,7 +96,7 @@ def interleaved(ranks: int, microbatches: int, chunks: int = 2) -> Program:
     _check("interleaved", ranks, microbatches)
     check_int("interleaved", "chunks", chunks, 2)
     if microbatches % ranks:
-        raise ValueError(f"interleaved(microbatches={microbatches!r}): must be a multiple of the {ranks} ranks")
+        raise RefusalError(f"interleaved(microbatches={microbatches!r}): must be a multiple of the {ranks} ranks")
     turns = [
         (chunk, group + j) for group in range(0, microbatches, ranks) for chunk in range(chunks) for j in range(ranks)
     ]
@@ -138,9 +139,9 @@ def bitpipe(ranks: int, microbatches: int) -> Program:
     """
     _check("bitpipe", ranks, microbatches)
     if ranks % 2:
-        raise ValueError(f"bitpipe(ranks={ranks!r}): must be even")
+        raise RefusalError(f"bitpipe(ranks={ranks!r}): must be even")
     if microbatches % ranks:
-        raise ValueError(f"bitpipe(microbatches={microbatches!r}): must be a multiple of the {ranks} ranks")
+        raise RefusalError(f"bitpipe(microbatches={microbatches!r}): must be a multiple of the {ranks} ranks")
     down = [*range(ranks), *reversed(range(ranks))]
     up = [ranks - 1 - r for r in down]
     orders = [_both_ways(ranks, r, microbatches // ranks) for r in range(ranks)]

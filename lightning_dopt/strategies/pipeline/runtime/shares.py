@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from lightning_dopt.errors import RefusalError
+
 from .batches import cut_batch, samples, samples_in
 from .means import Site, with_scaled_means, zero_of
 
@@ -113,7 +115,7 @@ class LossShares:
     def _factor(self, column: list[float], m: int, site: Site, count: float, by_samples: float) -> float:
         """The factor with which a mean counts by its denominator, although its micro-batch counts by samples."""
         if self.check and not math.isclose(count, column[m], rel_tol=1e-5):
-            raise ValueError(
+            raise RefusalError(
                 "the loss takes a mean over a number of elements that depends on the network's output, so that micro-batches "
                 f"cannot be weighted in advance; {self.advice}"
             )
@@ -185,7 +187,7 @@ class LossShares:
                 return
         self._sums = False
         if self.check:
-            raise ValueError(
+            raise RefusalError(
                 f"the losses of micro-batches do not add up to that of the whole batch, their gradients differ by "
                 f"{gaps[0]:.1%}; {self.advice}"
             )

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
+
 from .program import Program
 from .stage import Stage
 
@@ -37,7 +39,7 @@ def ties(stages: Sequence[nn.Module], program: Program) -> list[Tie]:
             ranks.setdefault(program.rank_of(0, stage), (stage, name))
         if len(program.placement) > 1:
             (a, one), (b, other) = places[0], places[-1]
-            raise ValueError(
+            raise RefusalError(
                 f"'{_name(stages[a], one)}' of stage {a} and '{_name(stages[b], other)}' of stage {b} are one tensor, which "
                 f"'{program.name}' cannot train: cut such that both are in one stage, or use a schedule with one direction"
             )
@@ -72,7 +74,7 @@ def check_buffers(stages: Sequence[nn.Module]) -> None:
     for places in _shared(stages, "buffers"):
         if places[0][1].rpartition(".")[2] in ("running_mean", "running_var", "num_batches_tracked"):
             (a, one), (b, other) = places[0], places[-1]
-            raise ValueError(
+            raise RefusalError(
                 f"cut(model): '{_name(stages[a], one)}' of stage {a} and '{_name(stages[b], other)}' of stage {b} are one "
                 "tensor; on two ranks they would drift apart, so cut such that both are in one stage"
             )

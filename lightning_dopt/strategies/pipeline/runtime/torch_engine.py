@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from lightning_dopt._utils.patch import kept_modes
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.point_to_point import no_answer
+from lightning_dopt.errors import RefusalError
 
 from .p2p import Comm, ProcessP2P
 from .pipeline import Pipeline, first_of
@@ -62,7 +63,7 @@ class TorchPipeline(Pipeline):
         context: Context = nullcontext,
     ) -> None:
         if program.name not in TORCH_SCHEDULES:
-            raise ValueError(f"TorchPipeline(program='{program.name}'): torch has {', '.join(TORCH_SCHEDULES)}")
+            raise RefusalError(f"TorchPipeline(program='{program.name}'): torch has {', '.join(TORCH_SCHEDULES)}")
         torch_schedule(program.name)
         if program.name not in ONE_STAGE:
             program = torch_program(program.name, program.ranks, program.microbatches, program.stages // program.ranks)

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from lightning_dopt.errors import RefusalError
+
 from .checker import in_one_order
 from .program import COMPUTE, Action, Kind, Program
 
@@ -60,7 +62,7 @@ def torch_schedule(name: str) -> type[Any]:
 
     if not available(name):
         oldest = ".".join(map(str, OLDEST))
-        raise ValueError(
+        raise RefusalError(
             f"schedule={name!r}: needs {TORCH_SCHEDULES[name]} of torch >= {oldest}, installed is {torch.__version__}"
         )
     return getattr(schedules, TORCH_SCHEDULES[name])
@@ -96,7 +98,7 @@ def torch_program(name: str, ranks: int, microbatches: int, chunks: int = 2) -> 
         )
         asked = Program(name, program.placement, microbatches, tuple(tuple(orders[r]) for r in range(ranks)))
         if not in_one_order(asked):
-            raise ValueError(
+            raise RefusalError(
                 f"schedule={name!r}: torch {torch.__version__} receives messages in another order than it sends them"
             )
     return program
@@ -110,7 +112,7 @@ def _table(name: str, ranks: int, microbatches: int, chunks: int) -> dict[int, l
         made = kind(stages, microbatches)
     except (ValueError, AssertionError, RuntimeError) as error:
         reason = " ".join(str(error).split())
-        raise ValueError(
+        raise RefusalError(
             f"schedule={name!r}: torch {torch.__version__} does not run it with {ranks} ranks, {microbatches} micro-batches and "
             f"{chunks} stages per rank: {reason}"
         ) from error

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, fx, nn
 
 from lightning_dopt._utils.patch import kept_modes
+from lightning_dopt.errors import RefusalError
 
 from .stage import Unit
 
@@ -46,7 +47,7 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
     for name in ["", *sorted(opened)]:
         module = model.get_submodule(name)
         if module._forward_hooks or module._forward_pre_hooks:
-            raise ValueError(
+            raise RefusalError(
                 f"cut(model={owner}): the hooks of '{name or owner}' would not run, because a cut is inside of it"
             )
     graphs = []
@@ -57,19 +58,19 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
                 graphs.append(_Tracer(opened).trace(model, concrete_args=_defaults(model)))
             except Exception as error:
                 reason = " ".join(str(error).split())
-                raise ValueError(
+                raise RefusalError(
                     f"cut(model={owner}): cannot be traced ({type(error).__name__}: {reason[:200]}); cut only before "
                     "top-level modules, or register where its blocks are with register_family"
                 ) from error
     if str(graphs[0]) != str(graphs[1]):  # a branch on `training` is fixed by the trace
-        raise ValueError(
+        raise RefusalError(
             f"cut(model={owner}): a module that contains a cut computes something else in training than in "
             "evaluation; cut before a whole module"
         )
     _without_defaults(graphs[1])
     inputs = [node.name for node in graphs[1].nodes if node.op == "placeholder"]
     if len(inputs) != 1:
-        raise ValueError(f"cut(model={owner}): must take one tensor, not {', '.join(inputs) or 'none'}")
+        raise RefusalError(f"cut(model={owner}): must take one tensor, not {', '.join(inputs) or 'none'}")
     return graphs[1]
 
 
@@ -208,7 +209,7 @@ class Unchanged:
             ValueError: its graph has changed.
         """
         if str(trace(self.model, self.at)) != self._graph:
-            raise ValueError(
+            raise RefusalError(
                 f"the forward of {type(self.model).__name__} depends on {' or '.join(map(repr, self.changed()))}, which has "
                 "changed since it was cut; move that choice into a module that is not cut"
             )

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
+from lightning_dopt.errors import RefusalError
+
 from .stage import Stage
 from .trace import calls, free_of_data, is_metadata, is_size, tensor_of, values
 
@@ -154,14 +156,14 @@ class _Splitter:
     def _row(self, node: fx.Node, seen: list[Any], boundary: int) -> Shape:
         where = f"cut(at={self.names[boundary]!r})"
         if not all(isinstance(value, tuple) and value and isinstance(value[-1], torch.dtype) for value in seen):
-            raise ValueError(f"{where}: '{node.name}' crosses the cut, but is not a tensor")
+            raise RefusalError(f"{where}: '{node.name}' crosses the cut, but is not a tensor")
         shapes, dtype = [value[0] for value in seen], seen[0][1]
         assert self.example is not None
         batches = [len(self.example), len(self.example) + 1]
         if not dtype.is_floating_point:
-            raise ValueError(f"{where}: '{node.name}' crosses the cut, but is {dtype}, not floating point")
+            raise RefusalError(f"{where}: '{node.name}' crosses the cut, but is {dtype}, not floating point")
         if [shape[:1] for shape in shapes] != [(n,) for n in batches] or shapes[0][1:] != shapes[1][1:]:
-            raise ValueError(
+            raise RefusalError(
                 f"{where}: '{node.name}' crosses the cut with shape {shapes[0]}, but needs one row per sample of the batch"
             )
         return tuple(shapes[0][1:])
@@ -169,7 +171,7 @@ class _Splitter:
     def _seen(self, boundary: int, reason: str) -> list[dict[fx.Node, Any]]:
         """Results of all nodes for the example, and for one with an additional sample."""
         if self.example is None:
-            raise ValueError(
+            raise RefusalError(
                 f"cut(example=None): {reason} the cut before {self.names[boundary]!r}; give an example of the input"
             )
         if self._probes is None:
@@ -187,7 +189,7 @@ class _Splitter:
             return graph.call_function(constant, (self._seen(k - 1, f"'{node.name}' is needed after")[0][node],))
         dimension = self._dimension(node, carried, k) if is_size(node) else None
         if dimension is None:
-            raise ValueError(
+            raise RefusalError(
                 f"cut(at={self.names[k - 1]!r}): '{node.name}' is needed after the cut, but is not a size of what crosses it"
             )
         return graph.call_method("size", (made[carried], dimension))
@@ -217,7 +219,9 @@ def pack(tensors: Sequence[Tensor], shapes: Sequence[Shape]) -> Tensor:
     """
     for tensor, shape in zip(tensors, shapes, strict=True):
         if tuple(tensor.shape[1:]) != tuple(shape):
-            raise ValueError(f"a tensor of shape {tuple(tensor.shape)} crosses a cut made for (batch, *{tuple(shape)})")
+            raise RefusalError(
+                f"a tensor of shape {tuple(tensor.shape)} crosses a cut made for (batch, *{tuple(shape)})"
+            )
     return torch.cat([tensor.reshape(len(tensor), -1) for tensor in tensors], dim=1)
 
 

@@ -12,6 +12,7 @@ import torch
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.comm.link import Link
 from lightning_dopt.engine.forecast import Shapes
+from lightning_dopt.errors import RefusalError
 
 COPY_SPEEDS = {"gpu": 5e11, "cpu": 7e9}
 """Bytes that a device is assumed to copy per second, if that was not measured."""
@@ -61,9 +62,11 @@ class Run:
         if self.memory is not None:
             check_float(owner, "memory", self.memory, 0.0, open_low=True)
         if self.n % self.within:
-            raise ValueError(f"{owner}(within={self.within}): must divide the {self.n} ranks")
+            raise RefusalError(f"{owner}(within={self.within}): must divide the {self.n} ranks")
         if not self.count:
-            raise ValueError(f"{owner}(parameters={dict(self.parameters)}): must have at least one trainable parameter")
+            raise RefusalError(
+                f"{owner}(parameters={dict(self.parameters)}): must have at least one trainable parameter"
+            )
 
     @cached_property
     def count(self) -> int:

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_dopt._utils.probe import widened
+from lightning_dopt.errors import RefusalError
 
 
 def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
@@ -26,7 +27,7 @@ def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, 
         and (pattern is None or fnmatchcase(name, pattern))
     }
     if not lists:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}(blocks={pattern!r}): {type(model).__name__} has no such list of equal transformer "
             "blocks; name it with blocks=, or use another strategy"
         )

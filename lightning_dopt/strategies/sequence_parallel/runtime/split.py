@@ -16,6 +16,7 @@ from lightning_dopt._utils.probe import repeat_heads
 from lightning_dopt._utils.random import forked_random, key
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 
 from .blocks import Call, find_blocks, hidden_of, with_hidden
 from .check import Comparison
@@ -68,7 +69,7 @@ class SequenceSplit:
         self._names = list(self.blocks)
         self._index = {id(block): k for k, block in enumerate(self.blocks.values())}
         if any(getattr(getattr(part, "config", None), "output_router_logits", False) for part in model.modules()):
-            raise ValueError(f"{self.owner}: {_BALANCING}")
+            raise RefusalError(f"{self.owner}: {_BALANCING}")
         self._checked: dict[int, int] = {}  # for each block, the longest sequence
         self._segments: Segments | None = None  # of the last pass through the blocks; None if it was not split
         self._lengths: set[int] = set()  # of all passes that the next backward pass may repeat
@@ -107,7 +108,7 @@ class SequenceSplit:
             yield
 
     def _refuse(self, index: int, reason: str) -> NoReturn:
-        raise ValueError(f"{self.owner}: block {self._names[index]!r} {reason}")
+        raise RefusalError(f"{self.owner}: block {self._names[index]!r} {reason}")
 
     # ------------------------------------------------------------------ around a block
 
@@ -119,7 +120,7 @@ class SequenceSplit:
         if not isinstance(call.hidden, Tensor) or call.hidden.dim() != 3:
             self._refuse(index, "must take a tensor of batch, sequence and width first; name the blocks with blocks=")
         if kwargs.get("output_router_logits"):  # asked for in the call, not in the configuration
-            raise ValueError(f"{self.owner}: {_BALANCING}")
+            raise RefusalError(f"{self.owner}: {_BALANCING}")
         if self._backward:
             self._check_repeat(index)
         else:

@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import nn
 
+from lightning_dopt.errors import RefusalError
+
 
 def find_experts(owner: str, model: nn.Module) -> dict[str, Any]:
     """Return the modules that each hold all experts of a layer, by name.
@@ -19,7 +21,7 @@ def find_experts(owner: str, model: nn.Module) -> dict[str, Any]:
     """
     found = {name: part for name, part in model.named_modules() if _holds_experts(part)}
     if not found:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}: {type(model).__name__} has no mixture with stacked experts, as Mixtral and Qwen3-MoE have since "
             "transformers 5"
         )

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.patch import kept_modes
+from lightning_dopt.errors import RefusalError
 
 from .layers import arguments, find_experts
 
@@ -40,7 +41,7 @@ class Routes:
             ValueError: the ranks do not divide the experts.
         """
         if self.experts % check_int("Routes", "ranks", ranks, 1):
-            raise ValueError(f"Routes(ranks={ranks}): must divide the number of experts, {self.experts}")
+            raise RefusalError(f"Routes(ranks={ranks}): must divide the number of experts, {self.experts}")
         return (torch.arange(self.experts) // (self.experts // ranks)).repeat(len(self.choices), 1)
 
     def crossings(self, placement: Tensor) -> float:
@@ -166,7 +167,7 @@ def record_routes(model: nn.Module) -> Iterator[Routes]:
     """
     layers = list(find_experts("record_routes", model).values())
     if len({experts.num_experts for experts in layers}) > 1:
-        raise ValueError("record_routes: the layers have different numbers of experts; record a part of the model")
+        raise RefusalError("record_routes: the layers have different numbers of experts; record a part of the model")
     seen: list[list[Tensor]] = [[] for _ in layers]
 
     def note(into: list[Tensor], experts: nn.Module, args: Any, kwargs: Any) -> None:
@@ -180,7 +181,7 @@ def record_routes(model: nn.Module) -> Iterator[Routes]:
         yield routes
     counts = {sum(map(len, calls)) for calls in seen}
     if len(counts) > 1 or counts == {0}:
-        raise ValueError(
+        raise RefusalError(
             f"record_routes: the layers have seen {sorted(counts)} tokens; call the whole model in the block"
         )
     routes.choices = torch.stack([torch.cat(calls) for calls in seen])
@@ -198,9 +199,9 @@ def reorder_experts(model: nn.Module, placement: Tensor) -> None:
     """
     layers = find_experts("reorder_experts", model)
     if any(hasattr(weight, "to_local") for weight in model.parameters()):
-        raise ValueError("reorder_experts: the model is sharded; call it before fit")
+        raise RefusalError("reorder_experts: the model is sharded; call it before fit")
     if [len(ranks) for ranks in placement] != [experts.num_experts for experts in layers.values()]:
-        raise ValueError(f"reorder_experts: a placement of shape {tuple(placement.shape)} is of another model")
+        raise RefusalError(f"reorder_experts: a placement of shape {tuple(placement.shape)} is of another model")
     with ExitStack() as undo:
         for (name, experts), ranks in zip(layers.items(), placement, strict=True):
             mixture, order = model.get_submodule(name.rpartition(".")[0]), ranks.argsort(stable=True)
@@ -208,14 +209,14 @@ def reorder_experts(model: nn.Module, placement: Tensor) -> None:
             rows = [t for part in routers for t in (*part.parameters(), *part.buffers()) if t.shape[:1] == order.shape]
             matrix = next((t for t in rows if t.dim() == 2), None)
             if matrix is None:
-                raise ValueError(f"reorder_experts: {name!r} has no router named {' or '.join(_ROUTERS)} next to it")
+                raise RefusalError(f"reorder_experts: {name!r} has no router named {' or '.join(_ROUTERS)} next to it")
             before = _probe(mixture, matrix)
             _permute([*experts.parameters(), *rows], order)
             undo.callback(_permute, [*experts.parameters(), *rows], order.argsort())
             errors = (_probe(mixture, matrix) - before).abs().amax(-1)
             # Not the largest error: in low precision a few tokens have tied choices, which the order decides.
             if not errors.quantile(0.75) <= max(1e-4, 8 * torch.finfo(matrix.dtype).eps) * before.abs().max():
-                raise ValueError(
+                raise RefusalError(
                     f"reorder_experts: the router of {name!r} depends on the order of the experts; leave them"
                 )
         undo.pop_all()

@@ -14,6 +14,7 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.sharded.runtime import _private
 from lightning_dopt.strategies.sharded.runtime.agreement import UnitAgreement
 from lightning_dopt.strategies.sharded.split._private import allow_anomaly_detection
@@ -44,11 +45,11 @@ def refuse_other_sharding(model: nn.Module, split: bool) -> None:
         ValueError: the earlier sharding of the model contradicts the option.
     """
     if split and not routed_layers(model):
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}: {type(model).__name__} is sharded already; leave fully_shard out, or take a new module"
         )
     if not split and routed_layers(model):
-        raise ValueError(
+        raise RefusalError(
             f"ShardedStrategy: the experts of {type(model).__name__} are split already; pass split='experts'"
         )
 
@@ -67,12 +68,12 @@ def shard_experts(model: nn.Module, mesh: Any) -> None:
     layers, size = find_experts(OWNER, model), mesh.size()
     for name, experts in layers.items():
         if (size - 1) * -(-experts.num_experts // size) >= experts.num_experts:
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}: the {experts.num_experts} experts of {name!r} leave one of {size} ranks without any; take a number "
                 "of ranks that divides them, or such a node_size with between=..."
             )
         if name.endswith(".base_layer"):
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}: {name!r} has an adapter, which needs all experts; adapt other layers only, or leave split out"
             )
     allow_anomaly_detection()
@@ -188,7 +189,7 @@ class ExpertSplit:
         experts = self._layers[index]
         usual: Any = type(experts).__bases__[1]
         if (problem := check.problem(experts, usual.forward, tokens, choices, weights)) is not None:
-            raise ValueError(
+            raise RefusalError(
                 f"{OWNER}: {self._names[index]!r} {problem}; each choice of each token must be computed on its own, with sizes "
                 "taken from the weights or from num_experts; or leave split out"
             )

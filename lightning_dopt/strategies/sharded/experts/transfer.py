@@ -14,6 +14,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.compress._wire import as_bytes, section
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 
 Wait = Callable[[], Sequence[Tensor]]
 
@@ -128,7 +129,7 @@ class _Wait(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[None, Tensor]:
         if torch.is_grad_enabled():
-            raise ValueError("ShardedStrategy(split='experts'): has no second derivatives; leave create_graph out")
+            raise RefusalError("ShardedStrategy(split='experts'): has no second derivatives; leave create_graph out")
         transfer: Transfer = ctx.flight.transfer
         floats = [gradient for gradient, is_float in zip(gradients, ctx.floats, strict=True) if is_float]
         ctx.flight.pending.append(transfer.back(f"{transfer.label}/gradients").post(floats))

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.errors import RefusalError
 
 
 def refusal() -> str | None:
@@ -58,7 +59,9 @@ def group_of(module: Any) -> Any | None:
         getattr(state, "_fsdp_param_groups", None) or filter(None, [getattr(state, "_fsdp_param_group", None)])
     )
     if len(groups) > 1:
-        raise ValueError("fully_shard(shard_placement_fn=...): compressed collectives need one mesh for all parameters")
+        raise RefusalError(
+            "fully_shard(shard_placement_fn=...): compressed collectives need one mesh for all parameters"
+        )
     return groups[0] if groups else None
 
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt._utils.tensors import synchronize
 from lightning_dopt.comm import outside, plain
+from lightning_dopt.errors import RefusalError
 
 from . import _private
 
@@ -186,7 +187,7 @@ class UnitAgreement:
         chosen = min((need for need in needs if need.kind == OPTIONAL_ROUTE), default=None)
         if chosen is None:
             name = self._names[min(need.unit for need in needs if need.kind == ROUTE)]
-            raise ValueError(
+            raise RefusalError(
                 f"ShardedStrategy(split='experts'): ranks differ in their use of {name!r} with gradients; let all ranks run "
                 "the same layers in a training step, or leave split out"
             )
@@ -200,7 +201,7 @@ class UnitAgreement:
         wanted = [need for need in needs if need.kind in (GATHER, REDUCE)]
         if not all(map(self._can_join, wanted)):
             names = " and ".join(sorted({repr(self._names[need.unit]) for need in wanted}))
-            raise ValueError(
+            raise RefusalError(
                 f"ShardedStrategy: ranks differ in their use of {names} in one step, which needs shards of one dtype over all "
                 "ranks and after_forward='free' or 'keep'; or leave such parts out of wrap"
             )

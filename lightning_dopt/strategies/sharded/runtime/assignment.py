@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_dopt.errors import RefusalError
+
 from . import _private
 
 _OWNERS: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
@@ -36,7 +38,7 @@ def _assign(parameter: Any, value: Any) -> bool:
     if not isinstance(value, Tensor) or not any(p is parameter for p in own):
         return False
     if (value.shape, value.dtype) != (parameter.shape, parameter.dtype):
-        raise ValueError(
+        raise RefusalError(
             f"ShardedStrategy: .data of a sharded parameter must keep its shape and dtype, {tuple(parameter.shape)} and "
             f"{parameter.dtype}; change the model before fit"
         )

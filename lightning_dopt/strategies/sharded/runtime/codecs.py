@@ -18,6 +18,7 @@ from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.dense import Identity
 from lightning_dopt.compress.quantize import Int4, Int8
 from lightning_dopt.compress.shift import RandomShift
+from lightning_dopt.errors import RefusalError
 
 from . import _private
 from .collectives import Counter, PackedAllGather, PackedReduceScatter
@@ -54,27 +55,31 @@ class ShardCodecs(Part):
         self.weights = _checked(name, "weights", weights)
         self.gradients = _checked(name, "gradients", gradients)
         if self.weights is not None and _leaves_zeros(self.weights):
-            raise ValueError(
+            raise RefusalError(
                 f"{name}(weights={weights!r}): weights that are not sent would become zero; use RandomShift()"
             )
         if hops not in (1, 2) or isinstance(hops, bool):
-            raise ValueError(f"{name}(hops={hops!r}): must be 1 or 2")
+            raise RefusalError(f"{name}(hops={hops!r}): must be 1 or 2")
         self.hops: Literal[1, 2] = hops
         self.node_size = check_int(name, "node_size", node_size, 0)
         self.seed = check_int(name, "seed", seed, 0)
         if hops == 2 and node_size < 2:
-            raise ValueError(f"{name}(hops=2, node_size={node_size!r}): needs the number of ranks per node, at least 2")
+            raise RefusalError(
+                f"{name}(hops=2, node_size={node_size!r}): needs the number of ranks per node, at least 2"
+            )
         if hops == 2 and gradients is None:
-            raise ValueError(f"{name}(hops=2, gradients=None): two hops need compressed gradients; set a compressor")
+            raise RefusalError(f"{name}(hops=2, gradients=None): two hops need compressed gradients; set a compressor")
         if hops == 1 and node_size:
-            raise ValueError(f"{name}(node_size={node_size!r}): has no effect with hops=1; leave it out or use hops=2")
+            raise RefusalError(
+                f"{name}(node_size={node_size!r}): has no effect with hops=1; leave it out or use hops=2"
+            )
 
     def check(self, size: int) -> None:
         """Raise ``ValueError`` if the options do not fit the world size, or the installed torch is too old (before 2.9)."""
         if (reason := _private.refusal()) is not None:
-            raise ValueError(f"ShardCodecs: {reason}")
+            raise RefusalError(f"ShardCodecs: {reason}")
         if self.hops == 2 and (size % self.node_size or size == self.node_size):
-            raise ValueError(
+            raise RefusalError(
                 f"ShardCodecs(node_size={self.node_size!r}): must divide the number of ranks, {size}, into several nodes"
             )
 
@@ -106,7 +111,7 @@ class ShardCodecs(Part):
             first = _private.parameters_of(group)[0]
             size, replicas = _mesh_sizes(first)
             if hops is not None and size != dist.get_world_size():
-                raise ValueError("ShardCodecs(hops=2): needs parameters sharded over all ranks, without replicas")
+                raise RefusalError("ShardCodecs(hops=2): needs parameters sharded over all ranks, without replicas")
             gather = PackedAllGather(self.weights, counter, index, _parts(group, size), size)
             shard.set_custom_all_gather(gather)
             shard.set_custom_reduce_scatter(
@@ -166,9 +171,9 @@ def _checked(owner: str, option: str, codec: Any) -> Compressor | None:
         return None
     codec = as_part(owner, option, codec, Codec)
     if not isinstance(codec, Compressor):
-        raise ValueError(f"{owner}({option}={codec!r}): must be a compressor without a memory, or None")
+        raise RefusalError(f"{owner}({option}={codec!r}): must be a compressor without a memory, or None")
     if codec.layerwise:
-        raise ValueError(
+        raise RefusalError(
             f"{owner}({option}={codec!r}): needs single tensors, but shards are flat; use Int8() or Int4()"
         )
     return codec
@@ -202,7 +207,9 @@ def _check_all_sharded(module: nn.Module, some: bool) -> None:
     from torch.distributed.tensor import DTensor
 
     if not some:
-        raise ValueError(f"{type(module).__name__}: no submodule was passed to fully_shard")
+        raise RefusalError(f"{type(module).__name__}: no submodule was passed to fully_shard")
     for name, parameter in module.named_parameters():
         if parameter.requires_grad and not isinstance(parameter, DTensor):
-            raise ValueError(f"{type(module).__name__}: {name} is trainable, but in no submodule passed to fully_shard")
+            raise RefusalError(
+                f"{type(module).__name__}: {name} is trainable, but in no submodule passed to fully_shard"
+            )

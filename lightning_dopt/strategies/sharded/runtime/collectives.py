@@ -15,6 +15,7 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.errors import RefusalError
 
 from .message import Message, Parts
 
@@ -151,7 +152,7 @@ class PackedReduceScatter(_Comm):
                 outside.count((size - 1) * output_tensor.nbytes)
             return
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
-            raise ValueError(f"set_gradient_divide_factor: compressed gradients are summed or averaged, not {op}")
+            raise RefusalError(f"set_gradient_divide_factor: compressed gradients are summed or averaged, not {op}")
         parts = self.parts()
         if sum(n for n, _ in parts) != output_tensor.numel():  # some parameters had no gradient in this step
             parts = [(output_tensor.numel(), False)]

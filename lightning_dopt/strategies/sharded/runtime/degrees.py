@@ -19,6 +19,7 @@ from lightning_dopt.comm.groups import device_of
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.compress.dense import Identity
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 
 from . import _private
 from .collectives import PackedAllGather, PackedReduceScatter
@@ -60,7 +61,7 @@ class Degrees:
         """Raise ``ValueError`` if a degree does not divide the ranks into several groups."""
         for name, degree in (("weight_degree", self.weights), ("gradient_degree", self.gradients)):
             if degree and (size % degree or degree == size):
-                raise ValueError(
+                raise RefusalError(
                     f"{self.owner}({name}={degree}): must divide the number of ranks, {size}, into several groups"
                 )
 
@@ -79,7 +80,7 @@ class Degrees:
                 continue
             gather, reduce = _private.collectives_of(unit)
             if gather.size != size:
-                raise ValueError(
+                raise RefusalError(
                     f"{self.owner}(weight_degree, gradient_degree): need parameters sharded over all ranks"
                 )
             if self.weights:

@@ -15,6 +15,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.inner import Shards
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
@@ -66,7 +67,7 @@ class ShardEngine(Engine):
 
         def norm(own: Tensor) -> Tensor:
             if copies:
-                raise ValueError(
+                raise RefusalError(
                     f"{plan.corrections!r}: a norm would count whole weights on each rank; use gradient_clip_val"
                 )
             total = own.square()
@@ -211,15 +212,15 @@ def check_shards(plan: Plan, nodes: int) -> None:
     plan.check(nodes)
     for correction in plan.corrections:
         if not correction.sharded:
-            raise ValueError(f"{correction!r}: needs whole parameters, but between nodes each rank has a shard only")
+            raise RefusalError(f"{correction!r}: needs whole parameters, but between nodes each rank has a shard only")
     for sync in plan:
         if sync.topology.site_size is not None:
-            raise ValueError(f"Sync(topology={sync.topology!r}): nodes are the sites here; use topology=Complete()")
+            raise RefusalError(f"Sync(topology={sync.topology!r}): nodes are the sites here; use topology=Complete()")
         if sync.when.measured:
-            raise ValueError(f"Sync(when={sync.when!r}): shards of a node would disagree on it; use Every(...)")
+            raise RefusalError(f"Sync(when={sync.when!r}): shards of a node would disagree on it; use Every(...)")
         if sync.what.slot in ("buffers", "optimizer"):
-            raise ValueError(f"Sync(what={sync.what!r}): between nodes only parameters and gradients can be sent")
+            raise RefusalError(f"Sync(what={sync.what!r}): between nodes only parameters and gradients can be sent")
         if sync.outer is not None and not sync.outer.sharded:
-            raise ValueError(f"Sync(outer={sync.outer!r}): needs whole matrices, but each rank has a shard only")
+            raise RefusalError(f"Sync(outer={sync.outer!r}): needs whole matrices, but each rank has a shard only")
     if plan.on_nonfinite == "skip":
-        raise ValueError("Plan(on_nonfinite='skip'): shards of a node would disagree on it; use 'raise'")
+        raise RefusalError("Plan(on_nonfinite='skip'): shards of a node would disagree on it; use 'raise'")

@@ -13,6 +13,7 @@ from lightning_dopt._utils import probe as _probe
 from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import key
 from lightning_dopt._utils.tensors import local, wide
+from lightning_dopt.errors import RefusalError
 
 from . import _private
 from .layers import OWNER, SHARED, Unit
@@ -112,7 +113,7 @@ def compare(
                 precise = False  # FlashAttention's own package has no float32
                 right, right_gradients = run(None, precise)
     except Exception as error:
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}: {unit.name!r} cannot be compared with its whole form ({_probe.failure(error)}), as when it takes the keys "
             "of another layer; leave it out, as with layers=['*.mlp.*']"
         ) from error
@@ -123,13 +124,13 @@ def compare(
     try:
         split, gradients = run(world.rank, precise)
     except Exception as error:
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}: {unit.name!r} fails when it is split ({_probe.failure(error)}): {advice}"
         ) from error
     if differ(right, split, sums, precise=precise):
-        raise ValueError(f"{OWNER}: {unit.name!r} gives another result when it is split: {advice}")
+        raise RefusalError(f"{OWNER}: {unit.name!r} gives another result when it is split: {advice}")
     if gradients and differ(right_gradients, gradients, sums, 0.05, precise):  # that of a bias of keys is only rounding
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}: {unit.name!r} gets other gradients when it is split; in layers=, give the modules with parameters between "
             f"its colwise and rowwise layers the style {SHARED!r}"
         )

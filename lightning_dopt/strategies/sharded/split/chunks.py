@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.errors import RefusalError
 
 from . import _private, check
 from .layers import OWNER, Unit, caller
@@ -90,7 +91,7 @@ class Chunks:
 
     def refuse(self, name: str, reason: str) -> NoReturn:
         """Raise a ``ValueError`` about a module."""
-        raise ValueError(f"{OWNER}: with chunks={self.count}, {name!r} {reason}; change that, or set chunks=1")
+        raise RefusalError(f"{OWNER}: with chunks={self.count}, {name!r} {reason}; change that, or set chunks=1")
 
     def _compare(self, name: str, whole: Callable[[], Any], calls: Sequence[Callable[[], Any]], sums: Sums) -> None:
         right = _tensors(whole())

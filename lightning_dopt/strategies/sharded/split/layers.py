@@ -9,6 +9,8 @@ from typing import Any, NoReturn
 
 from torch import nn
 
+from lightning_dopt.errors import RefusalError
+
 from .parameters import Cut
 
 OWNER = "ShardedStrategy(split='tensor')"
@@ -64,7 +66,9 @@ def check_layers(layers: Layers) -> Layers:
         return dict(layers)
     if isinstance(layers, list | tuple) and layers and all(isinstance(entry, str) for entry in layers):
         return list(layers)
-    raise ValueError(f"{OWNER}: layers={layers!r} must list names, or give each one of the styles {', '.join(STYLES)}")
+    raise RefusalError(
+        f"{OWNER}: layers={layers!r} must list names, or give each one of the styles {', '.join(STYLES)}"
+    )
 
 
 def find_units(model: nn.Module, layers: Layers, size: int) -> list[Unit]:
@@ -109,7 +113,7 @@ def is_transposed(layer: nn.Module) -> bool:
 
 
 def _refuse(reason: str) -> NoReturn:
-    raise ValueError(f"{OWNER}: {reason}")
+    raise RefusalError(f"{OWNER}: {reason}")
 
 
 def _common(*names: str) -> list[str]:

@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt._utils.random import forked_random, key
+from lightning_dopt.errors import RefusalError
 
 from . import _private, check
 from .chunks import Chunks, stacks_of
@@ -102,9 +103,9 @@ class TensorSplit:
             for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
                 cut = cuts.get(part, {}).get(name, WHOLE)
                 if hasattr(parameter, "to_local") or nn.parameter.is_lazy(parameter):
-                    raise ValueError(f"{OWNER}: '{path}.{name}' is sharded already, or lazy; pass an ordinary module")
+                    raise RefusalError(f"{OWNER}: '{path}.{name}' is sharded already, or lazy; pass an ordinary module")
                 if chosen.setdefault(id(parameter), cut) != cut:
-                    raise ValueError(
+                    raise RefusalError(
                         f"{OWNER}: '{path}.{name}' is tied to a weight that is cut otherwise; change layers="
                     )
         # Tied weights stay one parameter; nothing has changed until all were checked.
@@ -231,7 +232,7 @@ def tiles_of(layer: Any, x: Tensor, count: int) -> Iterator[Tensor]:
     Triggering for Fine-grained Overlap of Compute & Collectives", arXiv 2401.16677.
     """
     if hasattr(layer, "base_layer"):
-        raise ValueError(f"{OWNER}: tiles={count} needs rowwise layers without adapters; set tiles=1")
+        raise RefusalError(f"{OWNER}: tiles={count} needs rowwise layers without adapters; set tiles=1")
     weights, bias = (layer.weight.T if is_transposed(layer) else layer.weight).chunk(count), layer.bias
     for weight, part in zip(weights, [None] * len(weights) if bias is None else bias.chunk(count), strict=True):
         yield functional.linear(x, weight, part)
@@ -239,7 +240,7 @@ def tiles_of(layer: Any, x: Tensor, count: int) -> Iterator[Tensor]:
 
 def _refuse_outside(unit: Unit) -> None:
     if not unit.running:
-        raise ValueError(
+        raise RefusalError(
             f"{OWNER}: a split layer of {unit.name!r} is called on its own; call colwise and rowwise layers in the forward of the "
             "module that holds them"
         )

@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 import torch
 
+from lightning_dopt.errors import RefusalError
+
 from ._private import saved_tensors_hooks
 
 T = TypeVar("T")
@@ -27,7 +29,7 @@ def take_turns(calls: Sequence[Callable[[], T]]) -> list[T]:
         ValueError: it is called within one of its calls.
     """
     if taking_turns():
-        raise ValueError("take_turns: cannot run within one of its own calls")
+        raise RefusalError("take_turns: cannot run within one of its own calls")
     if len(calls) == 1:
         return [calls[0]()]
     greenlet = import_greenlet()
@@ -65,7 +67,7 @@ def switch() -> None:
         return
     scheduler, state = _RUNNING.turns
     if _thread_state() != state:
-        raise ValueError(
+        raise RefusalError(
             "chunks cannot take turns within activation checkpointing, or an autocast or no_grad that the model enters itself; "
             "turn that off, or set chunks=1"
         )

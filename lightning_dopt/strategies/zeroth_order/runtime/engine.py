@@ -12,6 +12,7 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.comm.process_group import ProcessGroupWorld
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.errors import RefusalError
 
 from .byte import NOT_FINITE, encode
 from .directions import Weights
@@ -63,7 +64,7 @@ class ZerothOrder:
         parallel_passes: bool = False,
     ) -> None:
         if parallel_passes and world.size % _PAIR:
-            raise ValueError(
+            raise RefusalError(
                 f"{type(self).__name__}(parallel_passes=True): needs an even number of ranks, there are {world.size}"
             )
         self.world, self.samples, self.shared = world, samples, shared
@@ -189,7 +190,7 @@ class ZerothOrder:
         unequal = (inputs[::_PAIR] != inputs[1::_PAIR]).nonzero().flatten().tolist()
         if unequal:
             rank = _PAIR * unequal[0]
-            raise ValueError(
+            raise RefusalError(
                 f"parallel_passes=True: in step {len(self.updates) + 1} ranks {rank} and {rank + 1} have different batches or "
                 "random numbers; both must load the same data, as with Lightning's own sampler, or use parallel_passes=False"
             )

@@ -14,6 +14,7 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
+from lightning_dopt.errors import RefusalError
 
 from .byte import decode
 from .directions import Weights
@@ -136,7 +137,7 @@ class UpdateLog:
             ValueError: the module has other weights, or those of the run were also changed by something else.
         """
         if checksum(module) != self.start:
-            raise ValueError(
+            raise RefusalError(
                 "UpdateLog.replay: the module has other weights than the run began with; create it in the same way"
             )
         parameters, done = dict(module.named_parameters()), 0
@@ -144,7 +145,7 @@ class UpdateLog:
             _replay(part, parameters, done)
             done += part.steps
         if self.end is not None and checksum(module) != self.end:
-            raise ValueError(
+            raise RefusalError(
                 "UpdateLog.replay: the run ended with other weights, which something else has changed, too, such as a callback; "
                 "use a checkpoint with weights"
             )

@@ -1,0 +1,42 @@
+"""Errors that the package raises on purpose. They are defined here because ``dopt host`` raises them without torch."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, TypeVar, cast
+
+Error = TypeVar("Error", bound=Exception)
+
+
+class Refusal(Exception):  # noqa: N818
+    """An error with a message that tells the user all that is needed: what cannot be done, and what to do instead.
+
+    ``dopt`` prints a refusal in one line. Any other error may be a bug, and keeps its traceback.
+    Each refusal is also an instance of the built-in class that fits it, such as ``ValueError`` or ``FileNotFoundError``.
+    """
+
+
+class RefusalError(Refusal, ValueError):
+    """The usual refusal: an option, a model or a file cannot be used."""
+
+
+def as_refusal(error: Error) -> Error:
+    """Return a copy of a built-in error that is also a :class:`Refusal`, as in ``raise as_refusal(TimeoutError("..."))``."""
+    if isinstance(error, Refusal):
+        return error
+    arguments = error.__reduce__()[1]  # unlike `args`, these include the file name of an OSError
+    return cast(Error, _refusal_class(type(error))(*arguments))
+
+
+@cache
+def _refusal_class(builtin: type[Exception]) -> type[Exception]:
+    """Return the subclass of a built-in error for refusals. It is made on demand, since ``errno`` chooses among many."""
+    if builtin is ValueError:
+        return RefusalError
+
+    def reduce(self: Exception) -> tuple[Any, ...]:
+        # Pickle cannot find this class by its name.
+        arguments = builtin.__reduce__(self)[1]
+        return as_refusal, (builtin(*arguments),)
+
+    return type(builtin.__name__, (builtin, Refusal), {"__reduce__": reduce})
