@@ -31,6 +31,8 @@ import torch.distributed as dist
 from lightning.fabric.plugins.environments import lightning as lightning_environment
 from torch.utils.data import BatchSampler, DataLoader
 
+pytest.register_assert_rewrite("tests.support")  # so that a failed assertion there shows its values
+
 from lightning_dopt import ProcessGroupWorld
 from tests.support import parts, startup, versions
 from tests.support.cost import Cost

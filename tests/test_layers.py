@@ -135,6 +135,17 @@ def test_earlier_paths_hide_no_file_and_the_package_uses_none() -> None:
     assert not [(here, there) for here, there in imports() if there in earlier]
 
 
+def test_tests_do_not_import_other_test_files() -> None:
+    """Shared helpers live in ``tests/support``."""
+    root = Path(__file__).parents[1]
+    found = []
+    for path in [*root.glob("tests/**/*.py"), *root.glob("benchmarks/**/*.py")]:
+        for name in re.findall(r"^\s*(?:from|import) tests\b.*[. ](test_\w+)", path.read_text(), re.MULTILINE):
+            if name != path.stem:  # a script in a test may import the file that it stands in
+                found.append((path.name, name))
+    assert not found
+
+
 def private_users() -> set[str]:
     """The files that import a private name, or use a private attribute that the package defines nowhere."""
     own = {"_asdict", "_replace", "_fields", "_exit", "_getframe"}  # documented by Python

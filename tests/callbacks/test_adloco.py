@@ -16,9 +16,9 @@ from lightning_dopt import Complete, Plan, ReplicaStrategy, plans
 from lightning_dopt.callbacks import AdaptiveBatch
 from lightning_dopt.callbacks.adaptive_batch import largest_ratio, noise_ratio
 from lightning_dopt.topology import Groups, Switch
-from tests.plans.test_local_updates import close, path
 from tests.support.problems import Quadratics, p2
 from tests.support.trainer_tools import Regressor, Trace, on_ranks, regression, trainer
+from tests.support.trajectories import close, path
 
 # ---------------------------------------------------------------------- the test
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning.pytorch import LightningDataModule, LightningModule
 
 from lightning_dopt import (
     After,
@@ -51,13 +50,9 @@ from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.sync.apply import Apply, Merge
 from lightning_dopt.sync.schedules import When
 from lightning_dopt.topology import registry as topologies
+from tests.support.command import TASK, command
 
 ROOT = Path(__file__).resolve().parents[2]
-TASK = (
-    "--model=lightning.pytorch.demos.boring_classes.BoringModel "
-    "--data=lightning.pytorch.demos.boring_classes.BoringDataModule "
-    "--trainer.accelerator=cpu --trainer.logger=false --trainer.enable_checkpointing=false "
-)
 
 
 @pytest.fixture(autouse=True)
@@ -239,18 +234,6 @@ def test_bad_input_ends_with_one_line(line: str, message: str, capfd: pytest.Cap
 
 
 # ---------------------------------------------------------------------- YAML
-
-
-def command(words: list[str]) -> cli.DoptCLI:
-    """What the command line makes of a task and some words, without training."""
-    return cli.DoptCLI(
-        LightningModule,
-        LightningDataModule,
-        subclass_mode_model=True,
-        subclass_mode_data=True,
-        run=False,
-        args=[*words, *shlex.split(TASK)],
-    )
 
 
 def strategy_of(text: str, folder: Path) -> ReplicaStrategy:

@@ -6,46 +6,14 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
 from lightning_dopt_command import slow
 from lightning_dopt_command.slow import links
-
-ROOT = str(Path(__file__).parents[2])
-ENVIRONMENT = {**os.environ, "PYTHONPATH": ROOT}
-
-
-@pytest.fixture(autouse=True)
-def _quiet_forks(monkeypatch):
-    """Older versions of ``tokenizers`` write to stderr in each fork, once an earlier test has used their threads."""
-    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "false")
-
-
-@pytest.fixture(scope="module")
-def _nodes():
-    if reason := slow.missing(ms=1):
-        pytest.skip(reason)
-
-
-needs_nodes = pytest.mark.usefixtures("_nodes")
-
-
-def start(folder, *words):
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    command = [*slow.COMMAND, *words]
-    return subprocess.Popen(command, cwd=folder, env=ENVIRONMENT, text=True, start_new_session=True, **pipes)
-
-
-def run(folder, *words):
-    process = start(folder, *words)
-    out, err = process.communicate(timeout=60)
-    return process.returncode, out, err
-
-
-def python(script):
-    return ["--", sys.executable, "-c", script]
+from tests.support.slow_command import ENVIRONMENT, needs_nodes, python, run, start
+from tests.support.slow_command import _nodes as _nodes
+from tests.support.slow_command import _quiet_forks as _quiet_forks
 
 
 def wait_for(*paths):

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from lightning_dopt_command.slow.faults import Faults
-from tests.cli.test_dopt_slow import _nodes, _quiet_forks, needs_nodes, python, run  # noqa: F401
+from tests.support.slow_command import _nodes, _quiet_forks, needs_nodes, python, run  # noqa: F401
 
 NAT = """
 import os, socket, time

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from lightning_dopt_command import main
 from lightning_dopt_command.sites import runtime
-from tests.cli.test_host_and_join import machines, python, until  # noqa: F401
+from tests.support.hosted_commands import machines, python, until  # noqa: F401
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 

@@ -17,9 +17,9 @@ from lightning_dopt.combine.contribution import Errors, cosines
 from lightning_dopt.comm import lockstep
 from lightning_dopt.contrib.federated import client_errors
 from lightning_dopt.strategies.base.checks import refuse_unmeasured_errors
-from tests.plans.test_local_updates import close
 from tests.support.problems import mosaic_simulation, p2, sgd
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
+from tests.support.trajectories import close
 
 
 def random(count: int, d: int = 12) -> list[Tensor]:

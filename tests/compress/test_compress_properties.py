@@ -5,7 +5,7 @@ import torch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tests.compress.test_compress import COMPRESSORS
+from tests.support.compressors import COMPRESSORS
 from tests.support.properties import examples
 
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16]

@@ -10,7 +10,7 @@ import lightning_dopt as dopt
 from lightning_dopt.compress import EF21, Compressor, Difference, ErrorFeedback, LowRank, Memory, RandK, Sign, TopK
 from lightning_dopt.compress import _thin as thin
 from lightning_dopt.compress.base import Room
-from tests.compress.test_compress import COMPRESSORS, drive, sample
+from tests.support.compressors import COMPRESSORS, drive, sample
 
 
 class LongErrorFeedback(ErrorFeedback):

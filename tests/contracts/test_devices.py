@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
-from inspect import signature
 from unittest import mock
 
 import pytest
@@ -12,29 +10,18 @@ import torch
 
 import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
-from lightning_dopt import optim, plans
+from lightning_dopt import optim
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketch
 from lightning_dopt.engine.drift import Drift
-from lightning_dopt.strategies.base.checks import refuse_optimizers
 from lightning_dopt.strategies.pipeline.runtime.links import AQSGD, Clapping, Direct, MessageInfo, Plain, Spec
-from tests.plans.test_plans import MADE
+from tests.support.device_plans import PARTS, accepted, plan_of, world_size
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
-from tests.support.zoo import PLANS
+from tests.support.published_plans import MADE
 
 pytestmark = MARKS
 SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
-OPTIMIZERS = [
-    lambda weights: torch.optim.AdamW(weights, lr=1e-2, eps=1e-4, foreach=False, fused=False),
-    lambda weights: torch.optim.SGD(weights, lr=1e-2, momentum=0.9, foreach=False),
-    lambda weights: torch.optim.SGD(weights, lr=1e-2, foreach=False),
-]
-MORE = {
-    "buckets": dopt.Plan([dopt.Sync(what=dopt.Gradients(bucket_mb=0.002), codec=dopt.ErrorFeedback(dopt.Int8()))]),
-    "clipped": dopt.Plan([dopt.Sync(combine=dopt.Clipped())]),
-}
-PARTS = {name: plan for name, plan in PLANS.items() if name not in plans.__all__} | MORE
 READS = {"l-greco", "byte budget", "choco budget", "l_greco", "dilocox", "fedce", "fedzip"}
 """Methods that choose by values, which the host reads once per round."""
 
@@ -46,33 +33,6 @@ def device():
 
 def drawn(shape, seed, device):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed)).to(device, non_blocking=True)
-
-
-def plan_of(name):
-    """A combination of components, or a published method with short rounds."""
-    if name in PARTS:
-        return PARTS[name]
-    options = {"sync_every": 2, "overlap": 1, "fragments": 2}
-    if MADE[name] is getattr(plans, name, None):
-        return MADE[name](**{key: value for key, value in options.items() if key in signature(MADE[name]).parameters})
-    return MADE[name]()
-
-
-def world_size(plan):
-    for n in (2, 3):
-        with contextlib.suppress(ValueError):
-            plan.check(n)
-            return n
-    return 4
-
-
-def accepted(plan):
-    """An optimizer that the plan can work with."""
-    for make in OPTIMIZERS[any(s.what.slot == "optimizer" and s.what.key == "momentum_buffer" for s in plan) :]:
-        with contextlib.suppress(ValueError):
-            refuse_optimizers(plan, [make([torch.zeros(1)])])
-            return make
-    raise AssertionError(plan)
 
 
 def simulation(plan, device):

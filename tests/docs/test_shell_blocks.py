@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_host_and_join import until
 from tests.support import tiny_lm
 from tests.support.forked import Forked
 from tests.support.full import FULL
+from tests.support.hosted_commands import until
 from tests.support.ports import free_port
 from tests.support.versions import QUANTIZES
 

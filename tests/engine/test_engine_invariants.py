@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from itertools import pairwise
 from typing import Any
 
@@ -44,6 +43,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import Budget, Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.sync.what import OptimizerState
+from tests.support.engine_states import assert_same, load, save
 from tests.support.full import FULL
 from tests.support.inside import anchor_of, first_lane, gradient_memory
 from tests.support.problems import Quadratics, adam, momentum_sgd, mosaic, mosaic_backward, mosaic_simulation, sgd
@@ -297,35 +297,6 @@ def test_optimizer_states_are_counted_under_their_own_label() -> None:
 
 
 # ---------------------------------------------------------------------- resume
-
-
-def save(sim: Simulation) -> bytes:
-    lockstep([engine.land() for engine in sim.engines])
-    state = [
-        {"weights": {k: t.detach() for k, t in r.items()}, "optimizer": o.state_dict(), "engine": e.state_dict()}
-        for r, o, e in zip(sim.replicas, sim.optimizers, sim.engines, strict=True)
-    ]
-    file = io.BytesIO()
-    torch.save(state, file)
-    return file.getvalue()
-
-
-def load(sim: Simulation, data: bytes, weights_only: bool = True) -> Simulation:
-    state = torch.load(io.BytesIO(data), weights_only=weights_only)
-    for replica, opt, engine, saved in zip(sim.replicas, sim.optimizers, sim.engines, state, strict=True):
-        for name, tensor in replica.items():
-            tensor.data.copy_(saved["weights"][name])
-        opt.load_state_dict(saved["optimizer"])
-        engine.load_state_dict(saved["engine"])
-    return sim
-
-
-def assert_same(a: Simulation, b: Simulation) -> None:
-    for rank in range(len(a.replicas)):
-        for name, value in a.replicas[rank].items():
-            assert torch.equal(value, b.replicas[rank][name]), (rank, name)
-    assert a.bytes == b.bytes
-    assert [e.step for e in a.engines] == [e.step for e in b.engines]
 
 
 RESUMED = [

@@ -8,7 +8,7 @@ import torch
 from lightning_dopt import ErrorFeedback, Every, Int4, Plan, Sync, plans
 from lightning_dopt.corrections.base import BoundCorrection, Correction
 from lightning_dopt.outer import Nesterov
-from tests.engine.test_storage import outer_bytes, resumed, simulation, weights
+from tests.support.outer_storage import outer_bytes, resumed, simulation, weights
 
 
 def test_a_renewed_run_equals_one_that_begins_with_its_weights():

@@ -16,8 +16,8 @@ from benchmarks.compress.compressors import COMPRESSORS
 from lightning_dopt import plans
 from lightning_dopt.flat.layouts import overlapping, pinned_parameters
 from lightning_dopt.flat.slots import FlatTensors
-from tests.contracts.test_devices import accepted, plan_of, world_size
-from tests.plans.test_plans import MADE
+from tests.support.device_plans import accepted, plan_of, world_size
+from tests.support.published_plans import MADE
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 LAST = torch.channels_last

@@ -16,29 +16,7 @@ from lightning_dopt.engine.forecast.closed_form import closed_form, settled
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.sync.ladder import RUNGS, Ladder, Rung, Sample, codec_of, excess
-
-SHAPES = {f"layer.{k}.weight": (32, 32) for k in range(4)}
-STEP = 0.2
-FAST, SLOW = dopt.Link(mbit=1, ms=5), dopt.Link(mbit=0.002, ms=5)
-"""A fragment has 544 bytes in four bits, and 136 in one."""
-TARGETS = torch.randn(8, 4, 32, 32, generator=torch.Generator().manual_seed(0))
-
-
-def start(rank):
-    return {name: torch.zeros(shape) for name, shape in SHAPES.items()}
-
-
-def backward(rank, parameters, step):
-    for parameter, target in zip(parameters.values(), TARGETS[rank], strict=True):
-        parameter.grad = parameter.detach() - target
-
-
-def sgd(parameters):
-    return torch.optim.SGD(parameters, lr=0.02)
-
-
-def simulation(link=None, n=2, optimizer=sgd, **options):
-    return dopt.Simulation(plans.slow_link(**options), n, start, backward, optimizer, link, STEP)
+from tests.support.fitted_links import FAST, SHAPES, SLOW, STEP, TARGETS, backward, sgd, simulation, start
 
 
 def weights(run):

@@ -8,7 +8,7 @@ from unittest import mock
 import torch
 
 from lightning_dopt.engine import link_fitter
-from tests.engine.test_link_fitter import FAST, simulation
+from tests.support.fitted_links import FAST, simulation
 
 
 def test_work_that_a_device_has_queued_counts_as_computing(monkeypatch):

@@ -12,9 +12,9 @@ from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import plans
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.engine import channel, storage
-from tests.strategies.test_lean_checkpoints import COPY, wide
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.trainer_tools import Regressor, flat, regression
+from tests.support.wide_model import COPY, wide
 
 pytestmark = MARKS
 

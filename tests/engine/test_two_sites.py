@@ -19,8 +19,8 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.plan import Plan
-from tests.strategies.test_failure import fit, only_line, run
 from tests.support.broken import Troubled, crash
+from tests.support.failing_ranks import fit, only_line, run
 from tests.support.machines import bytes_sent, machines, move
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 

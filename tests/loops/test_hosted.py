@@ -10,8 +10,8 @@ import sys
 import pytest
 from safetensors.torch import load_file
 
-from tests.loops.test_hugging_face import pretrained  # noqa: F401
-from tests.loops.test_launchers import ROOT
+from tests.support.hugging_face import pretrained  # noqa: F401
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -17,6 +17,8 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.cli import main
 from tests.loops.jobs import JOBS, Job, at_site, collectives, half_as_fast, said
+from tests.support.hugging_face import QUIET, WORDS, make
+from tests.support.hugging_face import pretrained as pretrained
 from tests.support.own_disks import Nodes
 from tests.support.real_sites import in_forks
 from tests.support.trainer_tools import adam, flat, on_ranks
@@ -26,12 +28,10 @@ trl = pytest.importorskip("trl")
 
 import datasets  # noqa: E402
 import peft  # noqa: E402
-import tokenizers  # noqa: E402
 import transformers  # noqa: E402
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer  # noqa: E402
 
 pytestmark = pytest.mark.trainer
-QUIET = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False}
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -46,45 +46,12 @@ def as_torchrun():
     datasets.disable_progress_bars()
 
 
-class Regression(nn.Module):
-    def __init__(self, net, fp16=False):
-        super().__init__()
-        self.net, self.fp16 = net, fp16
-
-    def forward(self, x, labels):
-        with torch.autocast("cpu", torch.float16, enabled=self.fp16):
-            return {"loss": (self.net(x) - labels).square().mean()}
-
-
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, rows):
         self.rows = rows
 
     def __iter__(self):
         return iter(self.rows)
-
-
-def make(job, rank, folder, kind=transformers.Trainer, wrap=list, **options):
-    """A Trainer in which each rank gets the batches of the job."""
-    module, size = job.module(rank), dist.get_world_size() if dist.is_initialized() else 1
-    batches = [batch for turn in zip(*map(job.batches, range(size)), strict=True) for batch in turn]
-    rows = [{"x": x, "labels": y} for batch in batches for x, y in zip(*batch, strict=True)]
-    given = {
-        "max_steps": job.steps,
-        "per_device_train_batch_size": 4,
-        "gradient_accumulation_steps": job.accumulate,
-        "max_grad_norm": job.clip or 0.0,
-        "lr_scheduler_type": "constant",
-        "train_sampling_strategy": "sequential",
-        "save_strategy": "no",
-    }
-    args = transformers.TrainingArguments(str(folder), **QUIET | given | options)
-    optimizers = (module.configure_optimizers(), None)
-    trainer = kind(Regression(module.net, job.fp16), args, None, wrap(rows), rows[:16], optimizers=optimizers)
-    trainer.remove_callback(transformers.PrinterCallback)
-    if job.fp16:  # accelerate makes one only for accelerators
-        trainer.accelerator.scaler = job.scaler()
-    return trainer
 
 
 def trained(trainer, plan, resume=None, **options):
@@ -268,21 +235,6 @@ def test_a_slow_machine_follows_the_run_with_its_schedule_logs_and_checkpoints(t
 
 
 # ---------------------------------------------------------------------- pretrained models, and TRL
-
-WORDS = ["<pad>", "<eos>", *"abcdefgh"]
-
-
-@pytest.fixture(scope="module")
-def pretrained(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("model")
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: k for k, word in enumerate(WORDS)}, "<pad>"))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    special = {"pad_token": "<pad>", "eos_token": "<eos>"}
-    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **special).save_pretrained(folder)
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    config = transformers.LlamaConfig(vocab_size=len(WORDS), tie_word_embeddings=True, **sizes)
-    transformers.LlamaForCausalLM(config).save_pretrained(folder)
-    return str(folder)
 
 
 def texts(k):

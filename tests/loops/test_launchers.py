@@ -8,7 +8,6 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,10 +15,10 @@ import torch
 from tests.loops.jobs import fit_epochs
 from tests.support import forked
 from tests.support.ports import free_port
+from tests.support.repository import ROOT
 from tests.support.trainer_tools import on_ranks
 
 pytestmark = pytest.mark.trainer
-ROOT = Path(__file__).parents[2]
 
 SETUP = """
 import os, signal, sys, torch

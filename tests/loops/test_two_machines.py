@@ -17,11 +17,11 @@ from lightning_dopt import plans
 from lightning_dopt.comm import interface, reminder
 from lightning_dopt.processes import contact, speeds
 from tests.loops.jobs import Job, Model, said
-from tests.strategies.test_two_machines import SOON, as_torchrun, break_connection_to_store, on_machines, succeeds
 from tests.support.broken import hang
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines
 from tests.support.trainer_tools import adam, flat, on_ranks, regression
+from tests.support.two_machines import SOON, as_torchrun, break_connection_to_store, on_machines, succeeds
 
 pytestmark = pytest.mark.trainer
 LONG_ROUNDS = plans.diloco(100, codec=dopt.Int4())
@@ -71,7 +71,7 @@ def with_fabric(rank, plan, steps, folder, before_step, resume=None):
 
 
 def with_transformers(rank, plan, steps, folder, before_step, resume=None):
-    from tests.loops.test_hugging_face import make, transformers
+    from tests.support.hugging_face import make, transformers
 
     class Calls(transformers.TrainerCallback):
         def on_step_begin(self, *_, **__):
@@ -93,7 +93,7 @@ def with_transformers(rank, plan, steps, folder, before_step, resume=None):
 @pytest.fixture(params=[plain, with_fabric, with_transformers])
 def loop(request):
     if request.param is with_transformers:
-        pytest.importorskip("tests.loops.test_hugging_face")
+        pytest.importorskip("tests.support.hugging_face")
     return request.param
 
 

@@ -14,8 +14,8 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.corrections import Download
 from lightning_dopt.outer import SGD
 from lightning_dopt.outer.adaptive import FedAdam
-from tests.plans.test_local_updates import close, path
 from tests.support.problems import p2
+from tests.support.trajectories import close, path
 
 
 def largest(x: Tensor, count: int) -> Tensor:

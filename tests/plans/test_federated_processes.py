@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.plans.test_federated import COMPOSED
+from tests.support.federated_plans import COMPOSED
 from tests.support.problems import mosaic_run, mosaic_simulation
 
 SGD = partial(torch.optim.SGD, lr=0.05)

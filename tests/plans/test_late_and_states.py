@@ -9,9 +9,9 @@ from torch import Tensor
 from lightning_dopt import CoordinateClip, Every, HeavyBall, Plan, Sync, outer, plans
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.optim import FrozenScaling, MultiMomentumAdam, StaleMomentum
-from tests.plans.test_local_updates import close, path
 from tests.support.inside import first_lane
 from tests.support.problems import Quadratics, adam, mosaic_simulation, p2, sgd
+from tests.support.trajectories import close, path
 
 # ---------------------------------------------------------------------- SlowMo, post-local SGD
 

@@ -12,8 +12,8 @@ from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.outer import GossipMomentum
 from lightning_dopt.outer.stability import pairs_bound
 from lightning_dopt.topology import RandomGroups
-from tests.plans.test_local_updates import close, path, same_curvature
 from tests.support.problems import Quadratics, mosaic_simulation, p2
+from tests.support.trajectories import close, path, same_curvature
 
 
 @pytest.mark.parametrize("n", [2, 5, 8])

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import pickle
 import re
 import warnings
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
@@ -57,28 +55,13 @@ from lightning_dopt import (
     plans,
     topology,
 )
-from lightning_dopt._utils.part import Part
 from lightning_dopt.combine import Chebyshev, Mixing, MomentumGossip, PushSum, RelaySum, Repeated
 from lightning_dopt.sync import schedules
 from lightning_dopt.sync.apply import Replace
 from lightning_dopt.sync.what import Buffers, Gradients
+from tests.support.plan_names import NAMES
 from tests.support.problems import mosaic, mosaic_simulation
 from tests.support.zoo import PLANS, sample
-
-NAMES: dict[str, Any] = {
-    name: value
-    for module in (
-        lightning_dopt,
-        topology,
-        compress,
-        outer,
-        schedules,
-        lightning_dopt.sync.apply,
-        lightning_dopt.sync.what,
-    )
-    for name, value in vars(module).items()
-    if inspect.isclass(value) and issubclass(value, Part)
-}
 
 
 class _Pull(RandomPairs):

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 
 from lightning_dopt._utils.identity import difference, identity, parsed
-from tests.plans.test_plan import NAMES
 from tests.support.generated_plans import plans
+from tests.support.plan_names import NAMES
 from tests.support.properties import examples
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -220,7 +220,7 @@ def test_fragments_of_eager_updates_follow_their_own_rounds() -> None:
 @pytest.mark.filterwarnings("ignore:Sync")
 def test_more_in_flight_share_follows_the_mean_more_closely() -> None:
     """Rate 0.7 and momentum 0.9 a round late: w = 0 runs away, an own share stays bounded, w = 1 converges in the mean."""
-    from tests.plans.test_local_updates import same_curvature
+    from tests.support.trajectories import same_curvature
 
     problem = same_curvature(2)
 

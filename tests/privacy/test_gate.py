@@ -28,7 +28,7 @@ from lightning_dopt import lowrank
 from lightning_dopt.callbacks import CommReport, DifferentialPrivacy, GradientReport, LocalLearning, LowRank
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.privacy.sampling import Sampling
-from tests.privacy.test_mechanism import OFF, Still, poisson, run, spent
+from tests.support.private_fits import OFF, Still, poisson, run, spent
 from tests.support.trainer_tools import Regressor, counted_calls, flat, on_ranks, quiet, regression, trainer
 
 quiet()

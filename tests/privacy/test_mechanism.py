@@ -17,26 +17,12 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.callbacks import Diff2, DifferentialPrivacy
 from lightning_dopt.data import PoissonSampler
-from lightning_dopt.privacy.budget import Budget
 from lightning_dopt.privacy.per_sample import PerSample
 from lightning_dopt.privacy.sampling import Sampling
-from tests.support.trainer_tools import Regressor, Trace, adam, on_ranks, quiet, regression, trainer
+from tests.support.private_fits import OFF, Still, poisson, run, spent
+from tests.support.trainer_tools import Regressor, adam, on_ranks, quiet, regression
 
 quiet()
-OFF = {"noise_multiplier": 0.0, "max_grad_norm": math.inf, "delta": 1e-3}
-
-
-def run(
-    private: DifferentialPrivacy | None, module: Any = None, data: Any = None, strategy: Any = "auto", **options: Any
-) -> tuple[Tensor, Any]:
-    """Weights after each step, and the trainer."""
-    trace = Trace()
-    callbacks = [*([private] if private else []), trace, *options.pop("savers", [])]
-    ckpt = options.pop("ckpt", None)
-    options = {"max_steps": 6} | options
-    fitted = trainer(strategy, options.pop("devices", 1), callbacks=callbacks, **options)
-    fitted.fit(module or Regressor(), data or regression(), ckpt_path=ckpt)
-    return trace.stacked(), fitted
 
 
 class Odd(Regressor):
@@ -111,16 +97,6 @@ def test_a_sample_moves_the_sum_by_at_most_the_bound(changes: bool) -> None:
         assert float((clipped(module, extreme, 0.3, since=since) - before).norm()) <= 0.3 * (1 + 1e-5)
 
 
-class Still(Regressor):
-    """No gradient, 10,000 parameters."""
-
-    def __init__(self) -> None:
-        super().__init__(lambda: nn.Linear(4, 2000))
-
-    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        return 0.0 * super().training_step(batch, batch_idx)
-
-
 def test_noise_has_the_stated_deviation() -> None:
     for accumulate in (1, 3):
         weights, _ = run(DifferentialPrivacy(3.0, 0.5, 1e-3), Still(), accumulate_grad_batches=accumulate, max_steps=4)
@@ -162,13 +138,6 @@ def test_gradients_and_changes_share_one_budget() -> None:
 # ---------------------------------------------------------------------- the accountant
 
 
-def spent(noise: float, rate: float, steps: int, delta: float = 1e-5) -> float:
-    budget = Budget(delta)
-    budget.spend(noise, rate)
-    budget.history[0][2] = steps
-    return budget.epsilon()
-
-
 def test_published_budgets() -> None:
     assert 0.9 < spent(4.0, 0.01, 10_000) < 1.26  # Abadi et al., section 3.2, with a looser conversion
     assert spent(1.1, 256 / 60_000, 14_063) == pytest.approx(2.60, abs=0.01)  # MNIST, 60 epochs, TensorFlow Privacy
@@ -206,11 +175,6 @@ def test_poisson_sampling(seed: int | None) -> None:
 
 
 # ---------------------------------------------------------------------- the budget
-
-
-def poisson(samples: int = 64, batch: int = 32, seed: int = 0) -> DataLoader:
-    data = regression(samples).dataset
-    return DataLoader(data, batch_size=batch, sampler=PoissonSampler(range(samples), batch, seed))
 
 
 def test_an_epoch_of_an_ordinary_loader_is_one_step() -> None:

@@ -16,7 +16,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import DifferentialPrivacy, RestartPoints
 from lightning_dopt.privacy.journal import FOLDER
-from tests.privacy.test_mechanism import Still, poisson, run, spent
+from tests.support.private_fits import Still, poisson, run, spent
 from tests.support.trainer_tools import Regressor, on_ranks, quiet, regression, trainer
 
 quiet()

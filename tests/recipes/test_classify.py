@@ -16,40 +16,16 @@ from lightning_dopt.recipes.llm.finetune import rows
 
 import lightning_dopt as dopt
 from lightning_dopt.export import export_checkpoint
-from tests.support.tiny_lm import CausalLM, save_model, tokenizers, transformers
+from tests.support.classified_text import WORDS, save_bert, save_rows
+from tests.support.tiny_lm import CausalLM, save_model, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-WORDS = {"cat": "meow", "cow": "moo", "dog": "woof"}
 
 
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def save_bert(folder: str = "bert", kind: str = "BertForMaskedLM", **more) -> str:
-    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", *WORDS.values(), *map(str, range(60))]
-    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: k for k, word in enumerate(words)}, "[UNK]"))
-    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    inner.post_processor = tokenizers.processors.BertProcessing(("[SEP]", 3), ("[CLS]", 2))
-    names = ["input_ids", "token_type_ids", "attention_mask"]
-    made = transformers.PreTrainedTokenizerFast(tokenizer_object=inner, pad_token="[PAD]", model_input_names=names)
-    made.save_pretrained(folder)
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    config = transformers.BertConfig(
-        vocab_size=len(words), max_position_embeddings=16, initializer_range=0.2, **sizes, **more
-    )
-    getattr(transformers, kind)(config).save_pretrained(folder)
-    return folder
-
-
-def save_rows(file: str, classes, numbers=range(16), pairs: bool = False) -> list[dict]:
-    table = [{"text": f"{k}" + f" {WORDS[name]}" * (1 + k % 3), "label": name} for name in classes for k in numbers]
-    table = [row | {"text_pair": "7 8"} for row in table] if pairs else table
-    Path(file).write_text("".join(json.dumps(row) + "\n" for row in table))
-    return table
 
 
 def classify(name, path, strategy="auto", devices=1, model=(), data=(), **options) -> TextClassifier:

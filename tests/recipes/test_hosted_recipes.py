@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file
 
 from lightning_dopt_command import main
-from tests.cli.test_host_and_join import ROOT, machines  # noqa: F401
 from tests.support import tiny_lm
+from tests.support.hosted_commands import ROOT, machines  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,8 +12,9 @@ from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
 from lightning_dopt.recipes.llm.pretrain import Pretraining
 from PIL import Image
 
-from tests.recipes.test_classify import save_bert, save_rows
-from tests.recipes.test_recipes_finetune_vision import PictureFolder, save, tiny
+from recipes.vision.pictures import PictureFolder
+from tests.support.classified_text import save_bert, save_rows
+from tests.support.image_folders import save, tiny
 from tests.support.tiny_lm import CausalLM, TextData, save_model
 from tests.support.trainer_tools import flat, on_ranks, trainer
 

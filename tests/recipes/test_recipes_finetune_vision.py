@@ -26,15 +26,10 @@ from recipes.vision import folders
 from recipes.vision.classes import shares_differ
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
+from tests.support.image_folders import save, tiny
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning:lightning.pytorch")
-
-
-def save(file: Path, image: Image.Image, **options) -> Path:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    image.save(file, **options)
-    return file
 
 
 def noise(root: Path, counts: dict[str, int], seed: int = 0, mode: str = "RGB") -> str:
@@ -44,11 +39,6 @@ def noise(root: Path, counts: dict[str, int], seed: int = 0, mode: str = "RGB") 
             pixels = random.integers(0, 256, (20 + index, 30, 3), dtype=np.uint8)
             save(root / label / f"{index}.png", Image.fromarray(pixels).convert(mode))
     return str(root)
-
-
-def tiny(name: str = "resnet10t", **options) -> Finetune:
-    small = {"resnet10t": {"channels": [8, 8, 8, 8], "stem_width": 8}, "vit_tiny_patch16_224": {"depth": 1}}[name]
-    return Finetune(name, **{"image_size": 32, "pretrained": False, "model_args": small} | options)
 
 
 def data_of(path: str | Path, stage: str = "fit", **options) -> PictureFolder:

@@ -20,8 +20,8 @@ from lightning_dopt.sites.model import model_in
 from lightning_dopt.sites.options import Options
 from lightning_dopt.sites.stored_plan import stored_plan
 from lightning_dopt.sites.stores import FolderStore, RefusedError
-from tests.sites.test_rounds import PLANS
 from tests.support.full import FULL
+from tests.support.site_rounds import PLANS
 from tests.support.virtual_sites import Run, start, until_killed
 from tests.support.virtual_store import VirtualStore, run_virtually
 

@@ -15,8 +15,8 @@ from torch import nn
 from lightning_dopt import plans
 from lightning_dopt.sites import anchors
 from lightning_dopt.sites.model import read_model
-from tests.sites.test_strategy import alone, site
 from tests.support.real_sites import in_forks
+from tests.support.site_fits import alone, site
 from tests.support.trainer_tools import Regressor, flat, regression, trainer
 from tests.support.virtual_sites import files
 

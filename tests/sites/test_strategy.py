@@ -26,23 +26,13 @@ from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.tensors import local
 from tests.support.real_sites import in_forks
 from tests.support.schedule_free import Validates
+from tests.support.site_fits import DILOCO, alone, site
 from tests.support.trainer_tools import Regressor, adam, flat, mlp, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 from tests.support.virtual_sites import files, records
 
 pytestmark = pytest.mark.trainer
-DILOCO = plans.diloco(3, outer_momentum=0.5)
 SLOW_LINK = plans.slow_link(4)
-
-
-def site(folder, plan=DILOCO, **options):
-    return dopt.SiteStrategy(folder, plan, **{"name": "a", "pace": False, "grace": 600.0} | options)
-
-
-def alone(folder, module, plan=DILOCO, data=None, val=None, ckpt=None, **options):
-    made = trainer(site(folder, plan), 1, **options)
-    made.fit(module, data or regression(), val, ckpt_path=ckpt)
-    return made
 
 
 def whole(module):

@@ -13,7 +13,6 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
-from torch import nn
 
 import lightning_dopt as dopt
 from benchmarks.engine.scale.allocations import Allocations
@@ -23,23 +22,15 @@ from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.export.mean_model import mean_checkpoint
 from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
+from tests.support.wide_model import COPY, wide
 
 pytestmark = pytest.mark.trainer
-
-WIDTH = 320
-
-
-def wide():
-    return nn.Sequential(nn.Linear(4, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
 
 
 def frozen():
     net = wide()
     net[2].requires_grad_(False)
     return net
-
-
-COPY = 4 * sum(p.numel() for p in wide().parameters())
 
 
 def diloco(**options):

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from lightning_dopt import AtEnd, Every, Int8, Plan, ReplicaStrategy, Sync, plans
 from lightning_dopt.checkpoints import replica_files
-from tests.strategies.test_trainer_resume import noisy_net, run, same_from
-from tests.strategies.test_trainer_steps import Tied
+from tests.support.resumed_fits import noisy_net, run, same_from
+from tests.support.tied_weights import Tied
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, mlp, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.trainer

@@ -27,7 +27,7 @@ from lightning_dopt import (
     plans,
 )
 from lightning_dopt.topology import Lazy
-from tests.strategies.test_trainer_resume import same_from
+from tests.support.resumed_fits import same_from
 from tests.support.trainer_tools import (
     Regressor,
     Trace,

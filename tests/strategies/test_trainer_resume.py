@@ -9,7 +9,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch import Tensor, nn
+from torch import Tensor
 
 from lightning_dopt import (
     Bernoulli,
@@ -25,7 +25,6 @@ from lightning_dopt import (
     OneRound,
     Parameters,
     Plan,
-    QuasiGlobalMomentum,
     RandK,
     ReplicaStrategy,
     Ring,
@@ -38,15 +37,10 @@ from lightning_dopt.compress import GaussianNoise
 from lightning_dopt.topology import Lazy
 from lightning_dopt.topology.thinned import Thinned
 from tests.support.full import FULL
-from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, trainer
+from tests.support.resumed_fits import STEPS, run, same_from
+from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.trainer
-
-STEPS = 8  # two epochs of four batches
-
-
-def noisy_net() -> nn.Module:
-    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.3), nn.Linear(8, 1))
 
 
 def delta(apply: Any, **options: Any) -> Plan:
@@ -93,35 +87,6 @@ OFTEN = (
     *("delay_value", "one_round_own", "quasi_global", "by_edge", "parts"),
 )
 """What a strategy saves differs between these; engines resume with every plan in test_engine_invariants.py and test_plans.py."""
-
-
-def heavy_ball(parameters: Any) -> torch.optim.Optimizer:
-    return torch.optim.SGD(parameters, lr=0.02, momentum=0.9)
-
-
-def make(plan: Plan, callbacks: list[Any], **options: Any) -> tuple[Any, Any]:
-    rebuilt = any(isinstance(correction, QuasiGlobalMomentum) for correction in plan.corrections)
-    module = Regressor(noisy_net, heavy_ball if rebuilt else adam, decay=0.9)
-    options = {"max_steps": STEPS, "max_epochs": -1, "gradient_clip_val": 0.5} | options
-    return trainer(ReplicaStrategy(plan=plan), callbacks=callbacks, **options), module
-
-
-def run(plan: Plan, path: Any = None, folder: Any = None, more: Any = (), **options: Any) -> tuple[Trace, Tensor, Any]:
-    """One fit; returns the trace, the weights at the end and the trainer."""
-    torch.manual_seed(3)
-    trace = Trace()
-    callbacks: list[Any] = [trace, *more]
-    if folder is not None:
-        callbacks.append(ModelCheckpoint(folder, "{step}", every_n_train_steps=1, save_top_k=-1))
-    fitter, module = make(plan, callbacks, **options)
-    fitter.fit(module, regression(shuffle=True), regression(8, seed=5), ckpt_path=path)
-    return trace, flat(module), fitter
-
-
-def same_from(full: Trace, rest: Trace, step: int, last: int = STEPS) -> None:
-    assert list(rest.rows) == list(range(step + 1, last + 1))
-    for k, row in rest.rows.items():
-        assert torch.equal(row, full.rows[k]), f"step {k} differs by {(row - full.rows[k]).abs().max():.2e}"
 
 
 @pytest.mark.parametrize("name", PLANS if FULL else OFTEN)

@@ -15,6 +15,7 @@ from torch.nn.functional import mse_loss
 
 from lightning_dopt import DiLoCoStrategy, Identity, Int8, Plan, ReplicaStrategy, Sync, TopK, plans
 from tests.support.inside import gradient_lanes
+from tests.support.tied_weights import Tied
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, mlp, on_ranks, regression, sgd, shares, trainer
 
 pytestmark = pytest.mark.trainer
@@ -30,18 +31,6 @@ def fitted(plan: Plan | str, module: Any, data: Any = None, **options: Any) -> t
 
 
 # ---------------------------------------------------------------------- against stock DDP
-
-
-class Tied(nn.Module):
-    """One matrix used twice."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first, self.second, self.last = nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 1)
-        self.second.weight = self.first.weight
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.last(self.second(torch.tanh(self.first(x))))
 
 
 def two_groups(parameters: list[Tensor]) -> torch.optim.Optimizer:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
 
 import pytest
 import torch
@@ -26,9 +24,13 @@ from tests.support.broken import Processes, Troubled, hang, say
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines
 from tests.support.trainer_tools import Regressor, mlp, regression, sgd, trainer
-
-SOON = 100.0
-_NEW_HOST_NAME = 0x4000000
+from tests.support.two_machines import (
+    SOON,
+    as_torchrun,
+    break_connection_to_store,
+    on_machines,
+    succeeds,
+)
 
 
 @pytest.fixture
@@ -37,40 +39,10 @@ def pair():
         yield names
 
 
-def three_variables(rank, n, port):
-    return {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": str(port), "NODE_RANK": str(rank)}
-
-
-def on_machines(pair, job, ranks=None):
-    """Processes on machines whose host name stands for a loopback address, as on Debian."""
-
-    def there(rank):
-        libc = ctypes.CDLL(None)
-        with open(f"/run/netns/{pair[rank]}") as namespace:
-            assert libc.setns(namespace.fileno(), 0) == 0
-        assert libc.unshare(_NEW_HOST_NAME) == 0
-        socket.sethostname("localhost")
-        os.environ.pop(interface.VARIABLE, None)
-        job(rank)
-
-    return Processes(there, 2, ranks, three_variables)
-
-
-def succeeds(processes):
-    with processes:
-        ended = processes.join(SOON)
-    assert [end.code for end in ended.values()] == [0, 0], [end.text for end in ended.values()]
-    return ended
-
-
 def fit(module=None, callbacks=(), steps=16, path=None, strategy=None):
     options = {"callbacks": list(callbacks), "enable_checkpointing": bool(callbacks), "max_steps": steps}
     made = trainer(strategy or dopt.SlowLinkStrategy(4), 1, num_nodes=2, **options)
     made.fit(module or Regressor(), regression(256), ckpt_path=path)
-
-
-def as_torchrun(rank):
-    os.environ.update(RANK=str(rank), WORLD_SIZE="2", LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
 
 
 def with_attach(rank):
@@ -193,13 +165,6 @@ def test_both_machines_report_a_link_that_drops_packets_and_continue_after_it(pa
     finally:
         (tmp_path / "back").touch()
         succeeds(processes)
-
-
-def break_connection_to_store():
-    for name in os.listdir("/dev/fd"):
-        with suppress(OSError, IndexError), socket.fromfd(int(name), socket.AF_INET6, socket.SOCK_STREAM) as copy:
-            if copy.getpeername()[1] == int(os.environ["MASTER_PORT"]):
-                copy.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.mark.trainer

@@ -19,8 +19,8 @@ from lightning_dopt import plans
 from lightning_dopt.sites.client import now
 from lightning_dopt.sites.layout import PIECES
 from lightning_dopt.sites.stores import FolderStore
-from tests.sites.test_faults import schedule
 from tests.support import real_sites, s3
+from tests.support.site_faults import schedule
 from tests.support.virtual_sites import Run, start, until_killed, useful_time
 from tests.support.virtual_store import VirtualStore, run_virtually
 

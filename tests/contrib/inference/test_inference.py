@@ -11,14 +11,13 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt import Int8, ReplicaStrategy
 from lightning_dopt.contrib import inference
+from tests.support.inference_models import diffusers, llama
 from tests.support.trainer_tools import quiet, trainer
 
-diffusers = pytest.importorskip("diffusers")
-transformers = pytest.importorskip("transformers")
 pytest.importorskip("transformers.models.llama.modeling_llama")  # before ranks are forked
 
-from recipes.papers import mmd_flow  # noqa: E402
-from recipes.papers.diffusion import DigitDiffusion, guided_noise  # noqa: E402
+from recipes.papers import mmd_flow
+from recipes.papers.diffusion import DigitDiffusion, guided_noise
 
 # ---------------------------------------------------------------------- by steps
 
@@ -140,15 +139,6 @@ def test_a_u_net_is_refused():
 
 
 # ---------------------------------------------------------------------- drafts
-
-
-def llama(disturbed=0.0):
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 2}
-    config = transformers.LlamaConfig(vocab_size=40, initializer_range=0.5, eos_token_id=None, **sizes)
-    model = transformers.LlamaForCausalLM(config).double().eval()
-    model.lm_head.weight.data += disturbed * torch.randn(40, 16)
-    return model
 
 
 class Answers(LightningModule):

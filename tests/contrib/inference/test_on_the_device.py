@@ -9,8 +9,11 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt import Int8, ReplicaStrategy
 from lightning_dopt.contrib import inference
-from tests.contrib.inference.test_inference import DigitDiffusion, diffusers, llama
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
+from tests.support.inference_models import diffusers, llama
+
+# isort: split
+from recipes.papers.diffusion import DigitDiffusion  # after the skip without diffusers
 
 pytestmark = MARKS
 

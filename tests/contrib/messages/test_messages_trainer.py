@@ -13,7 +13,7 @@ import lightning_dopt as dopt
 from lightning_dopt.contrib.messages import MACTAS, Handshake, LearnedGraph, Messages, contrastive_loss
 from tests.contracts.subjects import EXACT, SUBJECTS
 from tests.contracts.table import Run, flat
-from tests.contrib.messages.test_messages import AGENTS, CHOICES, WIDTH, all_cases, assert_equal_forms, values
+from tests.support.agent_messages import AGENTS, CHOICES, WIDTH, all_cases, assert_equal_forms, values
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
 from tests.support.full import FULL
 from tests.support.trainer_tools import Regressor, on_ranks, quiet, regression, trainer

@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_dopt import Plan, Simulation, plans
 from lightning_dopt.compress import RandK, TopK
 from lightning_dopt.engine.forecast import forecast
-from tests.plans.test_plans import MADE
+from tests.support.published_plans import MADE
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sync")
 SHAPES: dict[str, tuple[int, ...]] = {"a.weight": (40, 30), "a.bias": (30,), "b.weight": (25, 40)}

@@ -18,8 +18,8 @@ from lightning_dopt.strategies.pipeline.runtime import (
     make_pipeline,
     one_f_one_b,
 )
-from tests.strategies.pipeline.test_pipeline import data, loss, net, train
-from tests.strategies.pipeline.test_trainer_pipeline import Classifier, plain, staged, whole
+from tests.support.pipeline_fits import Classifier, plain, staged, whole
+from tests.support.pipelines import data, loss, net, train
 from tests.support.trainer_tools import on_ranks
 
 GPUS = torch.cuda.device_count()  # does not begin CUDA, after which no process could be forked

@@ -17,7 +17,7 @@ from lightning_dopt.engine.forecast import forecast, square_layers
 from lightning_dopt.engine.forecast.closed_form import closed_form
 from lightning_dopt.strategies.planned.planner import Candidate, Choice, Run, choose, cost, evidence, report
 from lightning_dopt.strategies.planned.planner.cost import in_one_message
-from tests.cli.test_cli import command
+from tests.support.command import command
 
 SMALL = square_layers(1_030_000, 144)
 LARGE = square_layers(125_000_000, 2048)
