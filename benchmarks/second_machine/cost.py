@@ -50,7 +50,7 @@ def rounds(options: dict[str, float]) -> tuple[float, float, float]:
         run.run(ROUND)
         seconds = time.process_time() - began
     peak = forks.resident() - before
-    dopt.comm.lockstep([engine.land() for engine in run.engines])
+    dopt.comm.lockstep([engine.wait_pending() for engine in run.engines])
     saved = sum(leaf.nbytes for leaf in tree_leaves(run.engines[0].state_dict()) if torch.is_tensor(leaf))
     return seconds / 2, peak / 2 / size, saved / size
 

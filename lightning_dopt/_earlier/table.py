@@ -157,6 +157,8 @@ METHODS = [
     ("compress.memory.base:Memory", "localise", "unwrap"),
     ("topology.base:Topology", "speaks", "contributes"),
     ("engine.engine:Engine", "meets", "waits_for_all"),
+    ("engine.engine:Engine", "land", "wait_pending"),
+    ("asynchronous.virtual:AsyncSimulation", "landed", "apply_update"),
     ("comm.simulated:SimulatedWorld", "die", "fail"),
     ("asynchronous.edges:Matchings", "neighbours", "neighbors"),
     ("elastic.rounds:ElasticEngine", "adopt", "load_shared"),

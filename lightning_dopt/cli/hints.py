@@ -38,14 +38,14 @@ _OF_RECIPES = (
 def without_hints() -> Iterator[None]:
     """Within the block, Lightning's tips are not shown."""
     for name in _LOGGERS:
-        logging.getLogger(name).addFilter(_is_news)
+        logging.getLogger(name).addFilter(_is_worth_showing)
     try:
         with warnings.catch_warnings():
             _ignore(_WARNINGS)
             yield
     finally:
         for name in _LOGGERS:
-            logging.getLogger(name).removeFilter(_is_news)
+            logging.getLogger(name).removeFilter(_is_worth_showing)
 
 
 def hide_hints_about(module: object, words: Sequence[str]) -> None:
@@ -58,7 +58,7 @@ def hide_hints_about(module: object, words: Sequence[str]) -> None:
         _ignore(("there is one rank, so nothing will be exchanged",))
 
 
-def _is_news(record: logging.LogRecord) -> bool:
+def _is_worth_showing(record: logging.LogRecord) -> bool:
     return not _INFOS.match(str(record.msg))
 
 

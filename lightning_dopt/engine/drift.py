@@ -72,7 +72,7 @@ class Drift:
             yield from self._unite(runner, extremes, step)
         self._extremes[runner.label] = self._compare(_anchors(runner))
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for the comparisons in flight, without acting on them."""
         for label, extremes in self._extremes.items():
             if isinstance(extremes, Pending):

@@ -536,10 +536,10 @@ class Engine(EngineState):
 
         Messages in flight are dropped. The next round of a sync with an anchor is a plain average.
         """
-        yield from self._rounds.drift.land()
+        yield from self._rounds.drift.wait_pending()
         for runner in self.runners:
             if runner.refers or runner.remembers:
-                yield from runner.land()  # a collective cannot be cancelled, only its result dropped
+                yield from runner.wait_pending()  # a collective cannot be cancelled, only its result dropped
                 for lane in runner.lanes:
                     lane.abandon()
                     lane.holds = False
@@ -561,7 +561,7 @@ class Engine(EngineState):
         self.world.step = self.step
         self.flat.reclaim()
         if self.fitter is not None:
-            yield from self.fitter.land()
+            yield from self.fitter.wait_pending()
         kept = self.zero_rates.keep()
         for runner in self.runners:
             if self.plan.last_round and runner.sync.what.slot == "parameters":
@@ -574,7 +574,7 @@ class Engine(EngineState):
         self.zero_rates.restore(kept)
         if self.buffer_runner is not None and self.buffer_runner.sync.when.at_end:
             yield from self._rounds.average_buffers(self.buffer_runner, self.step)
-        yield from self._rounds.drift.land()
+        yield from self._rounds.drift.wait_pending()
 
     # ------------------------------------------------------------------ views and state
 
@@ -605,14 +605,14 @@ class Engine(EngineState):
         """Give these parameters their mean over all replicas, now."""
         return self.mean.average([self.parameters[name] for name in names])
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for everything in flight without applying it, so that the state can be saved."""
         self.schedule.begin_rounds(self.step, only_by_size=True)  # a result may change the size of the next message
         for runner in self.runners:
-            yield from runner.land()
-        yield from self._rounds.drift.land()
+            yield from runner.wait_pending()
+        yield from self._rounds.drift.wait_pending()
         if self.fitter is not None:
-            yield from self.fitter.land()
+            yield from self.fitter.wait_pending()
 
     def channels(self, label: str) -> list[Channel]:
         """The channels of a sync, one for each of its messages (buckets of gradients, tensors of different types).

@@ -214,7 +214,7 @@ class GradientHalf:
         _silence(own, bad)  # an accelerator's flags have not been read yet
         self._send_buckets(group)
         for gradient in self.runners[group]:
-            yield from gradient.land()
+            yield from gradient.wait_pending()
         self._agreed[group].used = self.used(self.runners[group], flags)
         return True
 
@@ -234,7 +234,7 @@ class GradientHalf:
     def _quiet(self, group: int) -> Comm[bool]:
         (gradient,) = self.runners[group]
         gradient.send_rest()
-        yield from gradient.land()
+        yield from gradient.wait_pending()
         if not gradient.alarm.raised:
             return True
         pending = self._send_flags(group, gradient.nonfinite if self.guarded else None)
@@ -255,7 +255,7 @@ class GradientHalf:
         """Send the flags behind the buckets, and wait for both."""
         pending = self._send_flags(group, bad)
         for gradient in self.runners[group]:
-            yield from gradient.land()
+            yield from gradient.wait_pending()
         return self._conclude(group, (yield from _wait(pending)), checked=bad is not None)
 
     def _conclude(self, group: int, flags: Tensor | None, checked: bool) -> bool:

@@ -171,9 +171,9 @@ class GradientRunner:
         self._missing = self._collecting = None
         self._has_news = None  # a step that is not watched does not look for the alarm
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for all buckets."""
-        yield from self.runner.land()
+        yield from self.runner.wait_pending()
 
     @property
     def present(self) -> list[bool]:

@@ -367,7 +367,7 @@ class LaneRunner:
             while not flight.landed and flight.done < self._hops_by(flight, step):
                 yield from flight.advance()
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for everything in flight, without applying it."""
         for flight in self.flights:
             yield from flight.finish()
@@ -403,7 +403,7 @@ class LaneRunner:
             self.outer.reset()
 
     def state_dict(self) -> dict[str, Any]:
-        """Everything of this lane that outlives a step (call :meth:`land` first).
+        """Everything of this lane that outlives a step (call :meth:`wait_pending` first).
 
         Gradients sent during a backward pass before its optimizer step are no part of it: that step is taken again.
         """

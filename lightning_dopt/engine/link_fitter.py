@@ -135,14 +135,14 @@ class LinkFitter:
     def _maximum(self, values: list[float]) -> Pending | list[float]:
         return self.world.all_reduce_max(torch.tensor(values, dtype=torch.float32, device=self._device), LABEL)
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for the shared times, without acting on them."""
         if isinstance(self._report, Pending):
             shared: Tensor = yield self._report
             self._report = shared.tolist()
 
     def _observe(self) -> Comm[None]:
-        yield from self.land()
+        yield from self.wait_pending()
         report, self._report = self._report, None
         if isinstance(report, list) and report[0] < 0.0 < report[1]:  # else a rank had no message, or has resumed
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
@@ -157,7 +157,7 @@ class LinkFitter:
     # ------------------------------------------------------------------ state
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state as plain values (call :meth:`land` first)."""
+        """Return the state as plain values (call :meth:`wait_pending` first)."""
         self._travel.modelled = self._travel.take()
         return {
             "ladder": self.ladder.state_dict(),

@@ -57,7 +57,7 @@ class Rounds:
             yield from self._average(runner, step)
             return
         if apply.at_next_send:  # it is waited for in this step anyway, and its memory must be settled
-            yield from runner.land()
+            yield from runner.wait_pending()
         drifts, at_once = self.drift.in_anchors(runner), apply.delay == 0 and not apply.at_next_send
         if drifts and not at_once:
             yield from self.drift.anchors_later(runner, step)

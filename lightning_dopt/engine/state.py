@@ -85,7 +85,7 @@ class EngineState:
         return gradients + self.between + self.runners + extra
 
     def state_dict(self) -> dict[str, Any]:
-        """Everything that the plan keeps on this replica between steps: tensors and plain values (call :meth:`land` first).
+        """Everything that the plan keeps on this replica between steps: tensors and plain values (call :meth:`wait_pending` first).
 
         Raises:
             Exception: the error of a check that an accelerator has completed since the last step; nothing is saved then.

@@ -95,11 +95,11 @@ class SyncRunner:
             if lane.channel.checksum and lane.flights:
                 lane.channel.undo()
 
-    def land(self) -> Comm[None]:
+    def wait_pending(self) -> Comm[None]:
         """Wait for everything in flight, without applying it."""
         try:
             for lane in self.lanes:
-                yield from lane.land()
+                yield from lane.wait_pending()
         except SyncError:
             self._undo()
             raise

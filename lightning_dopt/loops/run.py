@@ -317,7 +317,7 @@ class Run(Steps):
         optimizers = self.loop.optimizers.copy()
         optimizers[position] = optimizer
         checks.check_optimizers(self.engine.plan, optimizers, "", "GradScaler" if self.loop.scaler else "")
-        self.engine.run(self.engine.land())
+        self.engine.run(self.engine.wait_pending())
         self.driver.writes.compare()
         state, written = self.engine.state_dict(), self.driver.writes.was_written()
         self.loop.optimizers = optimizers
@@ -544,7 +544,7 @@ class Run(Steps):
 
     def _own_state(self) -> State:
         self._refuse_finished()
-        self.engine.run(self.engine.land())
+        self.engine.run(self.engine.wait_pending())
         scaler = self.driver.scaler and self.driver.scaler.state_dict()
         state = {**self._weights(), "engine": self.engine.state_dict(), "scaler": scaler, "rng": rng.rng_state()}
         return state | {"step": self.step, "is_result": self._result_step == self.step}
@@ -556,7 +556,7 @@ class Run(Steps):
 
     def load_state_dict(self, state: State) -> None:
         """Continue exactly where :meth:`state_dict` was taken on this rank."""
-        self.engine.run(self.engine.land())
+        self.engine.run(self.engine.wait_pending())
         if self._follows_machines:
             begun = machines.within_as_begun(state["engine"]["plan"], _slow_link_within, self.world_size)
             if begun is not None and self._set_within(begun):
@@ -678,7 +678,7 @@ class Run(Steps):
             rank_zero_warn(
                 f"{path} has no replicas for these ranks: all continue from the mean, with rank 0's optimizer"
             )
-            self.engine.run(self.engine.land())
+            self.engine.run(self.engine.wait_pending())
             self._reconnect()
             if same_kind:
                 self.engine.load_schedules(pointer["schedules"])

@@ -162,7 +162,7 @@ def test_all_ranks_stay_equal_send_to_all_and_resume() -> None:
     elements = sum(t.numel() for t in whole.replicas[0].values())
     assert whole.bytes == [5 * 3 * 4 * elements] * 4
     first.run(5)
-    lockstep([engine.land() for engine in first.engines])
+    lockstep([engine.wait_pending() for engine in first.engines])
     for k in range(4):
         again.engines[k].load_state_dict(copy.deepcopy(first.engines[k].state_dict()))
         for key, tensor in again.replicas[k].items():

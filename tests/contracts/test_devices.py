@@ -66,7 +66,7 @@ def resumed_midway(plan, device):
 
     with mock.patch.object(ParameterChecks, "finite", counted):
         run.run(half)
-        lockstep([engine.land() for engine in run.engines])
+        lockstep([engine.wait_pending() for engine in run.engines])
         for engine in run.engines:
             engine.load_state_dict(by_host(engine.state_dict()))
         checked.clear()

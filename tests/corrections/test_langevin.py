@@ -111,7 +111,7 @@ def test_chains_travel_whole_and_a_run_resumed_is_the_same() -> None:
         whole, first, again = (chains(plan) for _ in range(3))
         whole.run(14)
         first.run(stop)
-        lockstep([engine.land() for engine in first.engines])
+        lockstep([engine.wait_pending() for engine in first.engines])
         for k in range(N):
             again.engines[k].load_state_dict(copy.deepcopy(first.engines[k].state_dict()))
             again.replicas[k]["x"].data.copy_(first.replicas[k]["x"].data)

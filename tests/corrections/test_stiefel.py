@@ -247,7 +247,7 @@ DELAYED = Plan([Sync(when=Every(3), topology=Ring(), apply=Delay(2))], [Stiefel(
 @pytest.mark.parametrize("plan", [drcgd(), tracking(), DELAYED], ids=["drcgd", "tracking", "delay"])
 def test_resume_is_exact(plan: Plan) -> None:
     whole, first, second = pca(plan, 0.05).run(10), pca(plan, 0.05).run(4), pca(plan, 0.05)
-    lockstep([engine.land() for engine in first.engines])
+    lockstep([engine.wait_pending() for engine in first.engines])
     for a, b, old, new in zip(first.engines, second.engines, first.replicas, second.replicas, strict=True):
         b.load_state_dict(pickle.loads(pickle.dumps(a.state_dict())))
         new["w"].data.copy_(old["w"].data)

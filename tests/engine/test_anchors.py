@@ -48,7 +48,7 @@ def test_a_checkpoint_goes_on_with_and_without_offloading() -> None:
     whole = simulated(plans.streaming_diloco(4, 3, 2), False, 14)
     first = simulated(plans.streaming_diloco(4, 3, 2), False, 9)
     again = simulated(plans.streaming_diloco(4, 3, 2), True, 0)
-    lockstep([engine.land() for engine in first.engines])
+    lockstep([engine.wait_pending() for engine in first.engines])
     for k in range(4):
         again.engines[k].load_state_dict(first.engines[k].state_dict())
         again.optimizers[k].load_state_dict(first.optimizers[k].state_dict())
@@ -97,7 +97,7 @@ def test_vectors_held_between_steps(name: str) -> None:
     """Counted over the state of a landed engine, and forecast by purpose."""
     make, vectors = HELD[name]
     sim = mosaic_simulation(make(), 4, adam).run(13)
-    lockstep([engine.land() for engine in sim.engines])
+    lockstep([engine.wait_pending() for engine in sim.engines])
     state = sim.engines[0].state_dict()["runners"]
     lanes = [lane for runner in state for lane in runner["lanes"]]
     kept = [{k: v for k, v in lane.items() if k != "flights"} for lane in lanes]

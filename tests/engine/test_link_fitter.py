@@ -142,7 +142,7 @@ def test_it_follows_a_link_that_falls_and_returns(n):
 def test_a_resumed_run_goes_on_from_its_rung(n, within):
     link = dopt.Link(mbit=0.001, ms=5)
     first = simulation(link, n, within=within).run(23)
-    lockstep([engine.land() for engine in first.engines])
+    lockstep([engine.wait_pending() for engine in first.engines])
     resumed = simulation(link, n, within=within)
     for rank in range(n):
         for name, parameter in resumed.replicas[rank].items():
@@ -158,7 +158,7 @@ def test_a_run_that_adapted_continues_so_with_the_8_of_its_saved_configuration(n
     first = last = simulation(link, n, within=within).run(23)
     for _ in range(2):  # the resumed run's own checkpoint opens, too
         for run in {first, last}:
-            lockstep([engine.land() for engine in run.engines])
+            lockstep([engine.wait_pending() for engine in run.engines])
         resumed = simulation(link, n, within=within, sync_every=8)
         assert resumed.engines[0].fitter is None
         with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
@@ -300,7 +300,7 @@ def _real(world):
         backward(world.rank, parameters, step)
         optimizer.step()
         engine.run(engine.after_step())
-    engine.run(engine.land())
+    engine.run(engine.wait_pending())
     engine.close()
     return torch.stack([p.detach() for p in parameters.values()]), samples
 

@@ -93,7 +93,7 @@ def test_a_run_resumed_between_rounds_is_the_same(codec: Any) -> None:
         whole, first, again = (adapted(plan) for _ in range(3))
         whole.run(12)
         first.run(stop)
-        lockstep([engine.land() for engine in first.engines])
+        lockstep([engine.wait_pending() for engine in first.engines])
         for k in range(4):
             again.engines[k].load_state_dict(copy.deepcopy(first.engines[k].state_dict()))
             for key, tensor in again.replicas[k].items():

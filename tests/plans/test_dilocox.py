@@ -251,7 +251,7 @@ def test_it_trains_as_well_as_exact_messages_and_sends_a_fraction() -> None:
 def test_checkpoints_do_not_change_the_length_of_rounds() -> None:
     plain, saved = shrinking(least=1).run(45), shrinking(least=1)
     for _ in range(45):
-        lockstep([engine.land() for engine in saved.run(1).engines])
+        lockstep([engine.wait_pending() for engine in saved.run(1).engines])
     assert saved.engines[0].runners[0].rounds == plain.engines[0].runners[0].rounds > 45 // 12
     assert torch.equal(saved.stacked("m"), plain.stacked("m"))
 
@@ -277,7 +277,7 @@ def rounds_of(run: Simulation, count: int, checkpoints: bool = False) -> list[tu
             found.append((run.engines[0].step - last, (runner.message_bytes - 4) // (4 * 64)))
             last = run.engines[0].step
         if checkpoints:
-            lockstep([engine.land() for engine in run.engines])
+            lockstep([engine.wait_pending() for engine in run.engines])
             for engine in run.engines:
                 lane = engine.runners[0].lanes[0].channel.encoder
                 saved = copy.deepcopy(engine.state_dict())

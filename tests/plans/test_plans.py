@@ -58,7 +58,7 @@ def test_it_trains(name: str) -> None:
 def test_a_saved_engine_goes_on_as_if_nothing_had_happened(name: str) -> None:
     whole = made(name).run(11)
     first = made(name).run(6)
-    lockstep([engine.land() for engine in first.engines])
+    lockstep([engine.wait_pending() for engine in first.engines])
     again = made(name)
     for k in range(N):
         again.engines[k].load_state_dict(copy.deepcopy(first.engines[k].state_dict()))

@@ -743,7 +743,7 @@ def test_resume_is_exact(name: str) -> None:
         whole, first, again = (mosaic_simulation(plan, 2, suited(plan)) for _ in range(3))
         whole.run(6)
         first.run(stop)
-        lockstep([engine.land() for engine in first.engines])
+        lockstep([engine.wait_pending() for engine in first.engines])
         for k in range(2):
             again.engines[k].load_state_dict(copy.deepcopy(first.engines[k].state_dict()))
             again.optimizers[k].load_state_dict(copy.deepcopy(first.optimizers[k].state_dict()))

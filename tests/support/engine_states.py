@@ -13,7 +13,7 @@ from lightning_dopt.comm import lockstep
 
 
 def save(sim: Simulation) -> bytes:
-    lockstep([engine.land() for engine in sim.engines])
+    lockstep([engine.wait_pending() for engine in sim.engines])
     state = [
         {"weights": {k: t.detach() for k, t in r.items()}, "optimizer": o.state_dict(), "engine": e.state_dict()}
         for r, o, e in zip(sim.replicas, sim.optimizers, sim.engines, strict=True)

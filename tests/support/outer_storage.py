@@ -32,7 +32,7 @@ def outer_bytes(engine):
 
 def resumed(plan, first, steps):
     second = simulation(plan)
-    first._all(lambda engine: engine.land(), first.alive)
+    first._all(lambda engine: engine.wait_pending(), first.alive)
     for rank, engine in enumerate(first.engines):
         for name, p in first.replicas[rank].items():
             second.replicas[rank][name].data.copy_(p)

@@ -160,14 +160,14 @@ def forecast(
         if validated:
             waited = _waited(world, means)
             if avoids_mean:
-                world.run(engine.land())
+                world.run(engine.wait_pending())
             else:
                 means.add(differing(engine, rounds))
             between += _waited(world, means) - waited
     before = [rank.ledger.bytes for rank in world.ranks]
     waited = _waited(world, means)
     if avoids_mean and not plan.last_round:
-        world.run(engine.land())
+        world.run(engine.wait_pending())
         means.add_compressed()
     else:
         not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean

@@ -238,7 +238,7 @@ class LoopDriver:
         self.warn_of_silence()
         if as_it_is:
             later.flush()
-            self.engine.run(self.engine.land())
+            self.engine.run(self.engine.wait_pending())
             return
         with self.padding.kept():
             self.engine.run(self.engine.finish())

@@ -59,7 +59,7 @@ class PipelineReplicas(PlanDriver):
 
     def own_state(self) -> dict[str, Any]:
         """This replica's own weights and the engine's state, which the main checkpoint lacks."""
-        self.engine.run(self.engine.land())
+        self.engine.run(self.engine.wait_pending())
         with self.consensus.own():
             weights = copied({name: value for name, value in self.module.state_dict().items() if not is_absent(value)})
         return {"weights": weights, "engine": copied(self.engine.state_dict())}

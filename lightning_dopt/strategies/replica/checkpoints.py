@@ -234,7 +234,7 @@ class ReplicaCheckpoints:
         """The present state of this replica that an ordinary checkpoint lacks, as views. Call it within ``consensus.own()``."""
         s, engine = self.strategy, self.strategy.engine
         assert engine is not None
-        engine.run(engine.land())  # a message in flight is saved as its result
+        engine.run(engine.wait_pending())  # a message in flight is saved as its result
         return {
             "state_dict": self._state_dict(),
             "engine": engine.state_dict(),

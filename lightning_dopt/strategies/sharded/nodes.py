@@ -152,7 +152,7 @@ class NodeReplicas:
         """The state of this rank that a checkpoint lacks."""
         engine = self.engine
         assert engine is not None
-        engine.run(engine.land())
+        engine.run(engine.wait_pending())
         state: State = {"engine": engine.state_dict()}
         if not engine.equal:
             state["weights"] = engine.own_weights()

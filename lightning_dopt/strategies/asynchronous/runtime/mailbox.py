@@ -65,8 +65,8 @@ class MailboxSimulation(AsyncSimulation):
         self.receivers = [topology.receivers(n, rank) for rank in range(n)]
         self.mail = [{j: self.nodes[j].x.clone() for j in row if j != rank} for rank, row in enumerate(self.rows)]
 
-    def landed(self, node: VirtualNode, u: Tensor | None) -> None:
-        """See :meth:`AsyncSimulation.landed`."""
+    def apply_update(self, node: VirtualNode, u: Tensor | None) -> None:
+        """See :meth:`AsyncSimulation.apply_update`."""
         if node.gradients % self.every == 0:
             self._pull(node)
         if u is not None:

@@ -177,8 +177,8 @@ class PairwiseSimulation(AsyncSimulation):
         for rank in ranks:
             self.rule.drift(self.states[rank], self.clock.now)
 
-    def landed(self, node: VirtualNode, u: Tensor | None) -> None:
-        """See :meth:`AsyncSimulation.landed`."""
+    def apply_update(self, node: VirtualNode, u: Tensor | None) -> None:
+        """See :meth:`AsyncSimulation.apply_update`."""
         self._drift(node.rank)
         if u is not None:
             self.rule.displace(self.states[node.rank], u * self.scale[node.rank])

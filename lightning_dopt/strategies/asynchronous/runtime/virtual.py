@@ -105,17 +105,17 @@ class AsyncSimulation:
         node.optimizer.zero_grad()
         if self.backward is not None:
             self.backward(node.rank, node.parameters, node.gradients + 1)
-        self.clock.after(self.seconds[node.rank], lambda: self._land(node))
+        self.clock.after(self.seconds[node.rank], lambda: self._finish_gradient(node))
 
-    def _land(self, node: VirtualNode) -> None:
+    def _finish_gradient(self, node: VirtualNode) -> None:
         with torch.no_grad():
             u = node.displacement() if self.backward is not None else None
             self.staleness[node.changes - node.changes_at_start] += 1
             node.gradients += 1
-            self.landed(node, u)
+            self.apply_update(node, u)
         self._begin(node)
 
-    def landed(self, node: VirtualNode, u: Tensor | None) -> None:
+    def apply_update(self, node: VirtualNode, u: Tensor | None) -> None:
         """Called when a gradient of ``node`` is finished, with the optimizer's step ``u`` (``None`` without gradients)."""
         if u is not None:
             node.x.add_(u)

@@ -233,10 +233,10 @@ class BilevelEngine(Engine):
         for engine in self.levels.values():
             engine.close()
 
-    def land(self) -> Comm[None]:
-        """See :meth:`Engine.land`."""
+    def wait_pending(self) -> Comm[None]:
+        """See :meth:`Engine.wait_pending`."""
         for engine in self.levels.values():
-            yield from engine.land()
+            yield from engine.wait_pending()
 
     def schedules(self) -> dict[str, Any]:
         """See :meth:`Engine.schedules`."""

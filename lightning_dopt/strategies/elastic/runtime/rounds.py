@@ -31,7 +31,7 @@ class ElasticEngine(Engine):
     Training calls the methods of :class:`Engine`, but :meth:`after_step` only counts steps. The caller does the rest:
 
     * If :attr:`round_begins`: form a quorum, then call :meth:`resize` and :meth:`send`.
-    * If :attr:`round_ends`: call :meth:`land`, then either :meth:`apply_round` or :meth:`abandon`.
+    * If :attr:`round_ends`: call :meth:`wait_pending`, then either :meth:`apply_round` or :meth:`abandon`.
 
     The arguments are those of :class:`Engine`. The plan must pass :func:`~.plans.check_elastic`.
     """
@@ -122,7 +122,7 @@ class ElasticEngine(Engine):
 
     @on_lanes
     def apply_round(self) -> Comm[None]:
-        """Apply the results that :meth:`land` has received."""
+        """Apply the results that :meth:`wait_pending` has received."""
         kept = [(lane.live, lane.live.clone()) for lane in self.flat.lanes] if self.written else []
         for runner in self._pending:
             yield from runner.apply(self.step)
@@ -293,7 +293,7 @@ class ElasticRounds:
     def wait(self) -> bool:
         """Wait for pending messages. Return ``False`` if that fails, which ends the round for all members."""
         try:
-            self.engine.run(self.engine.land())
+            self.engine.run(self.engine.wait_pending())
         except SyncError as error:
             self._abandon(str(error))
             return False
