@@ -1,0 +1,39 @@
+"""The format of stored states.
+
+Format 0 is that of a74730a, 1 that of 0f58a2f, 2 that of 0.1.0. States have an entry ``format`` from 2 on.
+From 3 on, the file of a rank may refer to tensors in other files of its save. From 4 on, ``slow_link`` has its isotropic rule.
+From 5 on, that rule takes the roles of parameters from their modules.
+
+To change a state, raise :data:`FORMAT`, and add a step to the migrations in ``_earlier/formats.py``.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning_dopt._utils.identity import identity
+from lightning_dopt.errors import RefusalError
+
+FORMAT = 5
+
+State = dict[str, Any]
+
+
+def stamp(**components: Any) -> State:
+    """Return the entries that say what a state belongs to: the format, and each component as text (for errors) and as data."""
+    texts = {name: repr(component) for name, component in components.items()}
+    return {"format": FORMAT, **texts, "identity": {name: identity(value) for name, value in components.items()}}
+
+
+def refuse_newer(version: int, what: str) -> None:
+    """Check that this version can read a format.
+
+    Raises:
+        ValueError: it cannot.
+    """
+    if version > FORMAT:
+        raise RefusalError(
+            f"{what} has format {version}, and this lightning_dopt reads formats up to {FORMAT}: update it to continue"
+        )
+
+
