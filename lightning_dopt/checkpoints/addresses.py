@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from fsspec.core import url_to_fs
+
 from lightning_dopt.errors import as_refusal
 
 _WINDOW, _WINDOWS = 2**20, 16

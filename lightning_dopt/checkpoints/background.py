@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.comm.contributors import default_store
+from lightning_dopt.errors import as_refusal
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO
-from lightning_dopt.checkpoints import whole_files
-from lightning_dopt.errors import as_refusal
 
 _TIMEOUT = 1800.0
 """Seconds that the main file waits for the files of other ranks."""
@@ -74,9 +74,9 @@ class Background:
                     if self._interrupted():
                         deadline = min(deadline, time.monotonic() + _GRACE)
                     if time.monotonic() > deadline:
-                        raise as_refusal(TimeoutError(
-                            f"rank {rank} has not written its file of {tag}; the checkpoint before stays"
-                        ))
+                        raise as_refusal(
+                            TimeoutError(f"rank {rank} has not written its file of {tag}; the checkpoint before stays")
+                        )
                     time.sleep(0.02)
                 if (outcome := self._store.get(_key(tag, rank)).decode()) != _WRITTEN:
                     raise as_refusal(OSError(outcome))

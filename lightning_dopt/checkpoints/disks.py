@@ -12,8 +12,8 @@ import fsspec
 import torch
 
 from lightning_dopt.comm import plain
-from lightning_dopt.files.text import first_line
 from lightning_dopt.errors import RefusalError, as_refusal
+from lightning_dopt.files.text import first_line
 
 T = TypeVar("T")
 

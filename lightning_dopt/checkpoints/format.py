@@ -35,5 +35,3 @@ def refuse_newer(version: int, what: str) -> None:
         raise RefusalError(
             f"{what} has format {version}, and this lightning_dopt reads formats up to {FORMAT}: update it to continue"
         )
-
-

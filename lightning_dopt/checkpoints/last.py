@@ -8,14 +8,11 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
-from lightning_dopt.checkpoints import addresses
-from lightning_dopt.checkpoints import own_paths
-from lightning_dopt.checkpoints import replica_files
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import addresses, own_paths, replica_files, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.shard_folders import META
 from lightning_dopt.errors import as_refusal
+from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
 
 
 def last_at_address(trainer: Any) -> str | None:
@@ -100,10 +97,12 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
         for main, part in theirs.items():
             # A kill during the first save leaves the folder on the first node.
             if part and main not in first_parts:
-                raise as_refusal(FileNotFoundError(
-                    f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
-                    f"{part} away there to start from the beginning"
-                ))
+                raise as_refusal(
+                    FileNotFoundError(
+                        f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
+                        f"{part} away there to start from the beginning"
+                    )
+                )
     if not wants_last or trainer.state.fn != TrainerFn.FITTING:
         return None
     first = disks.ranks.global_rank == min(reports)

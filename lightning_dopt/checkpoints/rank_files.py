@@ -7,13 +7,11 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
-from lightning_dopt.lightning import LightningModule, ParallelStrategy, SIGTERMException, TrainerFn
-from lightning_dopt.lightning import _private
-from lightning_dopt.checkpoints import last
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import last, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.rank_store import RankStore, warns_on_error
 from lightning_dopt.checkpoints.resume import ExactResume
+from lightning_dopt.lightning import LightningModule, ParallelStrategy, SIGTERMException, TrainerFn, _private
 
 T = TypeVar("T")
 State = dict[str, Any]

@@ -7,15 +7,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from lightning_dopt.files.text import first_line
-from lightning_dopt.lightning import CheckpointIO, rank_zero_info
-from lightning_dopt.checkpoints import references
-from lightning_dopt.checkpoints import replica_files
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
 from lightning_dopt.checkpoints.own_paths import OwnPaths
 from lightning_dopt.errors import RefusalError, as_refusal
+from lightning_dopt.files.text import first_line
+from lightning_dopt.lightning import CheckpointIO, rank_zero_info
 
 T = TypeVar("T")
 State = dict[str, Any]
@@ -158,10 +156,12 @@ class RankReader:
                     raise RefusalError(reports[other][2])
             if absent and complete and any(seen != visible for _, seen in views):
                 _, file, _, node = reports[absent[0]]
-                raise as_refusal(FileNotFoundError(
-                    f"{file} is missing on {node}, and no other node has it: restore it, or move "
-                    f"{main.path}.replicas away on all nodes to continue from the main file alone"
-                ))
+                raise as_refusal(
+                    FileNotFoundError(
+                        f"{file} is missing on {node}, and no other node has it: restore it, or move "
+                        f"{main.path}.replicas away on all nodes to continue from the main file alone"
+                    )
+                )
             if absent:
                 disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
                 return None, absent
@@ -247,7 +247,9 @@ class RankReader:
         for name in names:
             if all(name not in theirs for theirs, _ in views):
                 nodes = ", ".join(dict.fromkeys(node for _, node in views))
-                raise as_refusal(FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}"))
+                raise as_refusal(
+                    FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}")
+                )
 
         def states(paths: dict[str, str]) -> Iterator[State]:
             def read(rank: int) -> State:

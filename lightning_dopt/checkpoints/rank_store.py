@@ -13,20 +13,16 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from lightning_dopt.checkpoints.format import FORMAT
-from lightning_dopt.files.text import first_line
-from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.checkpoints import own_paths
-from lightning_dopt.checkpoints import references
-from lightning_dopt.checkpoints import replica_files
-from lightning_dopt.checkpoints import tensors
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import own_paths, references, replica_files, tensors, whole_files
 from lightning_dopt.checkpoints.background import Background
 from lightning_dopt.checkpoints.copies import snapshot
 from lightning_dopt.checkpoints.disks import Disks
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.checkpoints.rank_reader import STAMP, RankReader, State, StoringRanks
 from lightning_dopt.checkpoints.rank_reader import Main as Main
 from lightning_dopt.checkpoints.sharing import SharedDisks
+from lightning_dopt.files.text import first_line
+from lightning_dopt.lightning import rank_zero_warn
 
 
 class Save(NamedTuple):

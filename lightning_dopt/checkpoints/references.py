@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.checkpoints import tensors
 from lightning_dopt.checkpoints.resume import SECRET
 from lightning_dopt.checkpoints.tensors import Path
+from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.errors import RefusalError
 
 State = dict[str, Any]
@@ -222,7 +222,9 @@ def completed(read: Callable[[int], State], rank: int, file: str) -> State:
     for source in sources_of(state):
         completion.take(read(source))
     if not completion.complete:
-        raise RefusalError(f"{file} needs tensors of another file in its folder, which has changed since it was written")
+        raise RefusalError(
+            f"{file} needs tensors of another file in its folder, which has changed since it was written"
+        )
     return completion.state()
 
 

@@ -21,10 +21,10 @@ from typing import Any
 import fsspec
 import torch
 
-from lightning_dopt.checkpoints.format import FORMAT
-from lightning_dopt.lightning import CheckpointIO
 from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import CheckpointIO
 
 _SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
 _RUN = 5  # the first digits are equal for all saves of a run

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils import data
 
-from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.checkpoints.rng import RandomStream
+from lightning_dopt.lightning import rank_zero_warn
 
 Start = tuple[Any, torch.Tensor]
 """Which epoch it is (any hashable value) and the state of torch's CPU generator the epoch's first pass starts from."""

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 
 from lightning_dopt._utils.tensors import local
-from lightning_dopt.lightning import Trainer, TrainerFn
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints.resumable_loader import (
     LoaderPass,
@@ -19,6 +18,7 @@ from lightning_dopt.checkpoints.resumable_loader import (
     is_stateful,
 )
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.lightning import Trainer, TrainerFn
 
 SECRET = "secret"
 """Entry of a callback's state that only the checkpoint of its own rank holds."""

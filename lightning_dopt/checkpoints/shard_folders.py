@@ -17,8 +17,7 @@ from typing import Any
 import torch
 from fsspec.core import url_to_fs
 
-from lightning_dopt.checkpoints import addresses
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import addresses, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.errors import RefusalError, as_refusal
 
@@ -216,8 +215,12 @@ def load(
             writer = name.split("_")[2] if name.endswith(".distcp") else "0"
             where = reports.get(int(writer), reports[min(reports)])[1]
             if any(name in names for _, _, names in views):
-                raise RefusalError(f"{what}: {name} has changed since it was written, on {where}; use another checkpoint")
-            raise as_refusal(FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it"))
+                raise RefusalError(
+                    f"{what}: {name} has changed since it was written, on {where}; use another checkpoint"
+                )
+            raise as_refusal(
+                FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it")
+            )
     have = {name: file for other, theirs, _ in views if other == node for name, file in theirs.items()}
     return disks.with_files(what, have, need, lambda paths: _read_together(paths, path, read))
 

@@ -6,8 +6,7 @@ import os
 from collections.abc import Collection
 from contextlib import suppress
 
-from lightning_dopt.checkpoints import replica_files
-from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints import replica_files, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.references import MAIN, Contents
 

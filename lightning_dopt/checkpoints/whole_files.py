@@ -16,9 +16,9 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from lightning_dopt.checkpoints import addresses
 from lightning_dopt.errors import RefusalError, as_refusal
+from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """The names that torch and Lightning give to the files of a checkpoint that is a folder."""
@@ -123,9 +123,11 @@ class Witness:
             has_times = bool(after.keys() - {"name", "size", "type"})
             written = not (has_times and after == before) and (not plain or addresses.is_whole(str(path)))
         if not written and (self._at_paths or plain or is_file):
-            raise as_refusal(OSError(
-                f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
-            ))
+            raise as_refusal(
+                OSError(
+                    f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
+                )
+            )
         self._at_paths |= written
         return None
 
