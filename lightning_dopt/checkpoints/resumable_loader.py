@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.utils import data
+from typing_extensions import override
 
 from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.lightning import rank_zero_warn
@@ -133,6 +134,7 @@ class ResumableLoader(SeededLoader):
         self._at_epoch_start: list[torch.Tensor] = []
         _warn_if_inexact(loader)
 
+    @override
     def on_first_pass(self) -> None:
         """Save the generators for `state_dict`."""
         self._at_epoch_start = self._generator_states()

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt.checkpoints import addresses
 from lightning_dopt.errors import RefusalError, as_refusal
@@ -36,6 +37,7 @@ class WholeFiles(TorchCheckpointIO):
     address it does not report a write that is denied.
     """
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
         """Write a file. A function as ``storage_options`` runs in place of that, in the thread of a plugin around this one.
 
@@ -56,6 +58,7 @@ class WholeFiles(TorchCheckpointIO):
                 else:
                     replace(path, lambda part: addresses.upload(file, part))
 
+    @override
     def load_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Read a file.
 
@@ -69,23 +72,13 @@ class WholeFiles(TorchCheckpointIO):
             return self.load_checkpoint(download(str(path), os.path.join(folder, "copy.ckpt")), *args, **kwargs)
 
 
-class WritesWholeFiles:
-    """A strategy that uses :class:`WholeFiles` unless the user has chosen a ``CheckpointIO``."""
-
-    _checkpoint_io: CheckpointIO | None
-
-    @property
-    def checkpoint_io(self) -> CheckpointIO:
-        """Writes and reads checkpoints."""
-        if self._checkpoint_io is None:
-            self._checkpoint_io = WholeFiles()
-        elif isinstance(self._checkpoint_io, AsyncCheckpointIO):
-            self._checkpoint_io.checkpoint_io = WholeFiles()  # has no effect if the user has chosen what it wraps
-        return self._checkpoint_io
-
-    @checkpoint_io.setter
-    def checkpoint_io(self, io: CheckpointIO) -> None:
-        self._checkpoint_io = io
+def by_default(io: CheckpointIO | None) -> CheckpointIO:
+    """Return the plugin that the user has chosen, with :class:`WholeFiles` wherever the choice was left open."""
+    if io is None:
+        return WholeFiles()
+    if isinstance(io, AsyncCheckpointIO):
+        io.checkpoint_io = WholeFiles()  # has no effect if the user has chosen what it wraps
+    return io
 
 
 def direct(io: CheckpointIO) -> CheckpointIO:

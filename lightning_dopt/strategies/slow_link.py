@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Literal
 
+from typing_extensions import override
+
 from lightning_dopt import plans
 from lightning_dopt.comm import ProcessGroupWorld, groups
 from lightning_dopt.compress.base import Codec
@@ -59,6 +61,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     _popped_options = ("outer_lr", "outer_momentum")
 
     @classmethod
+    @override
     def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
         if not hosted.is_launched():
@@ -115,6 +118,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     def _devices_of_replica(self) -> int:
         return self.num_processes if self.num_nodes > 1 else 1
 
+    @override
     def set_world_ranks(self) -> None:
         """With several nodes, make each a replica, and connect them by gloo."""
         if self._follows_nodes and self.engine is None:  # after a fit, later checkpoints still name its plan
@@ -125,12 +129,14 @@ class SlowLinkStrategy(ReplicaStrategy):
             self._has_chosen_gloo = True
         super().set_world_ranks()
 
+    @override
     def _make_world(self) -> ProcessGroupWorld:
         world = super()._make_world()
         if self._has_chosen_gloo:
             world.site_backend = groups.fastest_backend(self.root_device)
         return world
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Give a resumed run the replicas that it began with."""
         if self._follows_nodes and trainer.state.fn == TrainerFn.FITTING:

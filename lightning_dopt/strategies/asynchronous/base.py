@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt.checkpoints._private_loops import validation_due
 from lightning_dopt.checkpoints.copies import copied
@@ -53,17 +54,21 @@ class AsyncStrategy(ReplicaStrategy):
     """Whether this rank waits for the others before validation."""
 
     @property
+    @override
     def in_step(self) -> bool:
         """False: ranks take different numbers of steps."""
         return False
 
     @property
+    @override
     def _on_write(self) -> OnWrite:
         return "note"
 
+    @override
     def _trains_alone(self) -> bool:
         return self.exchange is not None and self.exchange.running
 
+    @override
     def _connect(self) -> None:
         super()._connect()
         if self.exchange is not None:  # it has the old tensors
@@ -76,6 +81,7 @@ class AsyncStrategy(ReplicaStrategy):
     def make_exchange(self, flat: FlatTensors, ledger: Ledger) -> Exchange:
         """Create the exchange for a fit. Collective."""
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Create the exchange. The engine has an empty plan, and only computes the mean of the replicas."""
         super().setup(trainer)
@@ -86,6 +92,7 @@ class AsyncStrategy(ReplicaStrategy):
         self.exchange = self.make_exchange(self.engine.flat, self.world.ledger)
         self._checkpoints.restore_exchange()
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, then exchange as far as it is due."""
         if not self._begun:
@@ -129,7 +136,7 @@ class AsyncStrategy(ReplicaStrategy):
                 self._switch(self.exchange.start)
                 self._switch(self.exchange.stop)
         # After the exchange has stopped, so that every rank raises this error and none that of a lost connection.
-        if self._changes is not None and self.fitting and self._begun and self._changes.trained:
+        if self._changes is not None and self.fitting and self._begun and self._changes.trainable_changed:
             raise RefusalError(
                 f"{type(self).__name__}: other parameters are trainable now than when training began, which ranks without a common "
                 "step cannot follow; freeze and unfreeze layers with DiLoCoStrategy or GossipStrategy"
@@ -146,8 +153,8 @@ class AsyncStrategy(ReplicaStrategy):
             signal.requeue()
         return True
 
+    @override
     def before_validation(self) -> None:
-        """See :meth:`ReplicaStrategy.before_validation`."""
         if self.exchange is not None and not self._begun and not self._trainer.sanity_checking:
             self._begin_training()  # a resumed run may start with validation, other ranks with steps
             self._switch(self.exchange.start)
@@ -156,24 +163,25 @@ class AsyncStrategy(ReplicaStrategy):
         self._validates = False
         super().before_validation()
 
+    @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """See :meth:`ReplicaStrategy.lightning_module_state_dict`."""
         self.settle()
         return super().lightning_module_state_dict()
 
+    @override
     def finish_training(self) -> None:
-        """See :meth:`ReplicaStrategy.finish_training`."""
         self.settle()
         super().finish_training()
 
+    @override
     def on_exception(self, exception: BaseException) -> None:
         """See :meth:`ReplicaStrategy.on_exception`; also stops the exchange."""
         super().on_exception(exception)
         if self.exchange is not None:
             self.exchange.abort()
 
+    @override
     def teardown(self) -> None:
-        """See :meth:`ReplicaStrategy.teardown`."""
         if self.exchange is not None:
             self.exchange.close()
         self.exchange = None
@@ -194,6 +202,7 @@ class AsyncCheckpoints(ReplicaCheckpoints):
         super().__init__(strategy)
         self._exchange: State | None = None
 
+    @override
     def _own_state(self) -> State:
         out = super()._own_state()
         exchange = self.strategy.exchange
@@ -202,6 +211,7 @@ class AsyncCheckpoints(ReplicaCheckpoints):
         out["exchange"] = copied(exchange.state_dict()) if exchange is not None and complete else None
         return out
 
+    @override
     def restore_engine(self) -> None:
         """See :meth:`ReplicaCheckpoints.restore_engine`; keeps the exchange's state for :meth:`restore_exchange`."""
         if self._restored is not None:

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import torch
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.part import as_part
@@ -104,6 +105,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         self.seed = check_int(name, "seed", seed, 0)
         self._constants = (0.0, 0.0)
 
+    @override
     def set_world_ranks(self) -> None:
         """See :meth:`ReplicaStrategy.set_world_ranks`; also refuses graphs that pairs cannot use."""
         super().set_world_ranks()
@@ -114,6 +116,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         if self.momentum == "dadao" and n > 1:
             Dadao.rate(self.topology, n)
 
+    @override
     def make_exchange(self, flat: FlatTensors, ledger: Ledger) -> AsyncGossip:
         """See :meth:`AsyncStrategy.make_exchange`.
 
@@ -129,6 +132,7 @@ class AsyncGossipStrategy(AsyncStrategy):
                 momentum = Dadao.of(self.topology, self.world_size, decay, 0.25 / lr)
         return AsyncGossip(flat, self.topology, rate, self.seed, self.timeout, momentum, self.max_ahead, ledger)
 
+    @override
     def follow_writes(self, in_step: bool) -> None:
         """Warn of a write between two steps; one while all ranks wait becomes their start."""
         assert self.exchange is not None
@@ -137,6 +141,7 @@ class AsyncGossipStrategy(AsyncStrategy):
             self._writes.warn(f"{type(self).__name__}, in which ranks write at different moments,", advice)
         self._writes.forget()
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """See :meth:`AsyncStrategy.optimizer_step`; with DADAO the learning rate must be that of the start."""
         if self.momentum == "dadao" and (found := _constants(self.optimizers)) != self._constants:

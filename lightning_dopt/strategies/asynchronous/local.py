@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Literal
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.part import as_part
@@ -98,17 +99,19 @@ class AsyncLocalStrategy(AsyncStrategy):
     def _rule(self, n: int) -> HubRule:
         return self.rule if self.rule is not None else delayed_nesterov(n)
 
+    @override
     def set_world_ranks(self) -> None:
         """See :meth:`ReplicaStrategy.set_world_ranks`; also refuses shares and speeds of another number of ranks."""
         super().set_world_ranks()
         n = self.num_nodes * self.num_processes
         check_hub(self._rule(n), n, self.local_steps)
 
+    @override
     def make_exchange(self, flat: FlatTensors, ledger: Ledger) -> AsyncLocal:
-        """See :meth:`AsyncStrategy.make_exchange`."""
         rule = self._rule(self.world_size)
         return AsyncLocal(flat, rule, self.local_steps, self.codec, self.total_steps, self.timeout, ledger)
 
+    @override
     def follow_writes(self, in_step: bool) -> None:
         """Let written weights replace the hub's reference. A device is waited for only at the end of a phase."""
         assert isinstance(self.exchange, AsyncLocal)
@@ -118,6 +121,7 @@ class AsyncLocalStrategy(AsyncStrategy):
             self._writes.warn("the hub, after two such phases in a row,", "write less often, or use DiLoCoStrategy")
         self._writes.forget()
 
+    @override
     def after_local_step(self, result: object) -> None:
         """After a new reference, reset the inner state if wanted, and stop training after ``total_steps``."""
         if not result:
@@ -127,8 +131,8 @@ class AsyncLocalStrategy(AsyncStrategy):
                 optimizer.state.clear()
         self._stop_if_done()
 
+    @override
     def settle(self) -> None:
-        """See :meth:`AsyncStrategy.settle`."""
         super().settle()
         self._stop_if_done()
 

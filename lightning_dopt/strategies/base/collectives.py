@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Callable
 from typing import Any, Literal, TypeVar, cast
 
-import torch
-import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice
-from lightning_dopt.comm import ProcessGroupWorld, outside
-from lightning_dopt.comm.host import upload
+from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.links import OnLostPeer
 from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
 from lightning_dopt.strategies.base import ray_train
+from lightning_dopt.strategies.base.flags import PendingStop
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 
 T = TypeVar("T")
@@ -50,63 +48,81 @@ class Collectives(BaseStrategy, DDPStrategy):
         super().__init__(start_method=start_method, **options)
 
     @property
+    @override
     def tolerant(self) -> bool:
         """Whether the run continues without lost ranks, so that Lightning's own communication must, too."""
         return self.on_lost_peer == "continue"
 
     @property
     def _survivors(self) -> Survivors | None:
-        return Survivors(self.world) if self.tolerant and self.world is not None else None
+        """The collectives to use if the run continues without lost ranks; otherwise ``None``."""
+        if self.tolerant and self.world is not None:
+            return Survivors(self.world)
+        return None
 
     # ------------------------------------------------------------------ start
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse to start a notebook's processes as a script. Called when the Trainer is made, before any process starts."""
         if ray_train.in_worker(self):
             ray_train.adapt(self)
         super().set_world_ranks()
-        if self._start_method == "popen" and hasattr(sys, "ps1"):  # as Lightning asks, which would advise another one
+        # Lightning makes the same test later, but would advise one of its own strategies.
+        is_interactive = hasattr(sys, "ps1")
+        if self._start_method == "popen" and is_interactive:
             raise RefusalError(
                 f"{type(self).__name__}(start_method='popen'): a notebook cannot be started again as a script; use "
                 "start_method='fork', or a name with '_notebook' behind it, such as strategy='diloco_notebook'"
             )
 
+    @override
     def setup_environment(self) -> None:
         """Create the process groups: for each ``fit`` or ``validate``, but only once in a process."""
         if self._start_method == "fork":
-            gc.freeze()  # deleting process groups of the parent here would wait for threads that only the parent has
+            # Collecting the parent's process groups here would wait for threads that only the parent has.
+            gc.freeze()
         super().setup_environment()
         if self.tolerant:
             environment = self.cluster_environment
-            starts = environment is not None and not environment.creates_processes_externally
-            warn_of_launcher(starts and self.num_processes > 1)
+            starts_processes = environment is not None and not environment.creates_processes_externally
+            warn_of_launcher(starts_processes and self.num_processes > 1)
 
+    @override
     def _waiting_step(self) -> int | None:
         if self.world is not None and self.world.waiting_step is not None:
             return self.world.waiting_step
         return super()._waiting_step()
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint. Under Ray each rank's file ends up in the folder that this rank has named."""
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if ray_train.in_worker(self) and not self.interrupted:
             ray_train.move_own_file(self, str(filepath))
 
+    @override
     def configure_ddp(self) -> None:
         """Do nothing: the module is not wrapped."""
 
+    @override
     def pre_backward(self, closure_loss: Tensor) -> None:
         """Do nothing: there is no wrapper to prepare."""
 
+    @override
     def post_backward(self, closure_loss: Tensor) -> None:
         """Do nothing: there is no wrapper to notify."""
 
     @property
+    @override
     def _step(self) -> int:
-        return self.engine.step + 1 if self.engine is not None else 0
+        if self.engine is None:
+            return 0
+        return self.engine.step + 1
 
     # ------------------------------------------------------------------ collectives of survivors
 
+    @override
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks that have not failed."""
         if self._survivors is None or self.interrupted:
@@ -114,28 +130,37 @@ class Collectives(BaseStrategy, DDPStrategy):
         else:
             self._survivors.barrier()
 
+    @override
     def broadcast(self, obj: T, src: int = 0) -> T:
         """Send plain data of rank ``src`` to all ranks that have not failed."""
         if self._survivors is not None:
             return cast(T, self._survivors.broadcast(obj, src))
         return super().broadcast(obj, src)
 
+    @override
     def gather(self, value: T) -> dict[int, T]:
         """Return plain data of all ranks that have not failed, by rank. Collective."""
-        return self._survivors.collect(value) if self._survivors is not None else super().gather(value)
+        if self._survivors is not None:
+            return self._survivors.collect(value)
+        return super().gather(value)
 
+    @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over all ranks that have not failed, by default to the mean."""
-        if self._survivors is not None:
-            return self._survivors.reduce(tensor, reduce_op) if isinstance(tensor, Tensor) else tensor
-        return super().reduce(tensor, group, reduce_op)
+        if self._survivors is None:
+            return super().reduce(tensor, group, reduce_op)
+        if isinstance(tensor, Tensor):
+            return self._survivors.reduce(tensor, reduce_op)
+        return tensor
 
+    @override
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         """Whether ``decision`` is true on all ranks, or with ``all=False`` on any."""
         if self._survivors is not None:
             return self._survivors.any_or_all(decision, all)
         return super().reduce_boolean_decision(decision, all)
 
+    @override
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         """Stack the tensors of all ranks.
 
@@ -148,13 +173,7 @@ class Collectives(BaseStrategy, DDPStrategy):
             return self._survivors.all_gather(tensor)
         return super().all_gather(tensor, group, sync_grads)
 
-    def _broadcast_stop(self, stop: bool) -> Callable[[], bool]:
+    def _broadcast_stop(self, stop: bool) -> PendingStop:
         """Like :meth:`_reduce_stop` for ranks that take different steps: rank 0 decides, and waits for no other rank."""
-        flags = self._flags(stop)
-        if self._survivors is not None:
-            decided = self._survivors.broadcast(flags, 0)
-            return self._acting_on(lambda: decided)
-        values = upload(flags, torch.int64, self.root_device)
-        pending = self._start(values, lambda v: dist.broadcast(v, 0, async_op=True))
-        outside.count_broadcast(values.nbytes, 0)
-        return self._acting_on(lambda: cast("list[int]", pending().tolist()))
+        assert self._signal is not None
+        return self._flags.broadcast_stop(stop, self._signal, self._survivors)

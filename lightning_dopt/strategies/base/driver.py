@@ -9,6 +9,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils import later
 from lightning_dopt.comm.reminder import say
@@ -204,7 +205,7 @@ class LoopDriver:
             engine.count()
             return
         if engine.communicates():
-            self.writes.hold()  # before the round, which would otherwise undo what the user's code wrote
+            self.writes.protect()  # before the round, which would otherwise undo what the user's code wrote
             if not self._has_communicated:
                 self._begin_to_communicate()
             with self.copies.following(engine), self.padding.kept():
@@ -285,6 +286,7 @@ class PlanDriver(LoopDriver):
         super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write)
         self.meter.trainer = trainer
 
+    @override
     def _connect(self) -> None:
         super()._connect()
         self._watch_masks()

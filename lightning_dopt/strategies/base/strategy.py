@@ -2,44 +2,42 @@
 
 from __future__ import annotations
 
-import time
+import inspect
 from abc import abstractmethod
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from datetime import timedelta
+from functools import partial, update_wrapper
 from typing import Any, TypeVar
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.checkpoints.rank_files import HasStore, RankFiles
-from lightning_dopt.checkpoints.whole_files import WritesWholeFiles
+from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.comm import groups, outside, plain
 from lightning_dopt.comm.contributors import default_store
-from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private
-from lightning_dopt.processes import failure, rendezvous
-from lightning_dopt.processes.devices import OnDevice
+from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.optimizers import State
-from lightning_dopt.strategies.base.options import KnownOptions, check_backend
+from lightning_dopt.strategies.base.options import check_backend, refuse_unknown
 from lightning_dopt.strategies.base.written import WrittenWeights
 
 T = TypeVar("T")
 
 
-class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
+class BaseStrategy(RankFiles):
     """Base of all strategies. It stands before ``DDPStrategy`` or ``ModelParallelStrategy`` among the base classes.
 
     Ranks watch each other during a fit, so that a collective that fails raises a :class:`SyncError` with the missing rank in one
@@ -54,6 +52,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
             ``checkpoint_io`` and ``precision_plugin``, which the Trainer otherwise chooses.
 
     Raises:
+        TypeError: an option that neither the strategy nor its base classes have.
         ValueError: an argument that cannot work.
     """
 
@@ -64,6 +63,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
     _joins_hosted_runs = False
     driver: PlanDriver | None = None
     """Runs the plan between replicas during a fit; ``None`` without a plan."""
+    __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
 
@@ -72,15 +72,47 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         self.timeout = check_duration(name, "timeout", timeout)
         check_backend(name, process_group_backend)
         self._own_states: dict[Optimizer, State] = {}
+        """The optimizer states of this replica, where the end of training has replaced them by means."""
+        self._flags = FlagExchange(self, self._name_failed_rank)
         self.ledger = Ledger()
         """The bytes that this rank has sent in the present or the last fit."""
         super().__init__(timeout=self.timeout, process_group_backend=process_group_backend, **options)  # type: ignore[call-arg]
-        _private.let_choose_checkpoints(HasStore)
+        _private.let_choose_checkpoints(RankFiles)
 
+    def __new__(cls, *args: Any, **options: Any) -> Any:
+        """Refuse unknown options under the name of the class that the user has called.
+
+        Python itself would name the base class to which a strategy hands its ``**options``.
+        """
+        refuse_unknown(cls, options)
+        replacement = cls._replacement(*args, **options)
+        if replacement is not None:
+            return replacement
+        return super().__new__(cls)
+
+    # If one class defines both methods, jsonargparse and inspect read its options from __new__.
+    update_wrapper(__new__, __init__, assigned=("__annotations__",))
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Keep ``inspect`` from showing the options of this class for a subclass that inherits another ``__init__``."""
+        super().__init_subclass__(**keywords)
+        cls.__signature__ = None
+        if "__init__" not in vars(cls):
+            cls.__signature__ = inspect.signature(partial(cls.__init__, None))  # type: ignore[arg-type]
+
+    @classmethod
+    def _replacement(cls, *args: Any, **options: Any) -> Any:
+        """Return a strategy of another class that this call creates instead, or ``None``.
+
+        A subclass cannot do this in ``__new__``: jsonargparse would read the options from there, and no longer from ``__init__``.
+        """
+        return None
+
+    @override
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Arrive in a process that a launcher has spawned."""
+        """Restore the strategy in a process that a launcher has spawned."""
         super().__setstate__(state)
-        _private.let_choose_checkpoints(HasStore)  # a new process lacks the patch that __init__ has made
+        _private.let_choose_checkpoints(RankFiles)  # a new process lacks the patch that __init__ has made
 
     @property
     @abstractmethod
@@ -98,6 +130,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         return False
 
     @property
+    @override
     def interrupted(self) -> bool:
         """Whether the run has failed, so that other ranks may no longer answer."""
         trainer = getattr(self.lightning_module, "_trainer", None)
@@ -111,6 +144,12 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
 
     # ------------------------------------------------------------------ start
 
+    def set_world_ranks(self) -> None:
+        """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
+        devices.refuse_devices(type(self).__name__, self.parallel_devices)
+        super().set_world_ranks()  # type: ignore[misc]
+
+    @override
     def setup_environment(self) -> None:
         """Create the process groups, and watch the other ranks if this is a fit.
 
@@ -131,6 +170,9 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
             return
         self._own_states = {}
         outside.begin()
+        self._start_watch()
+
+    def _start_watch(self) -> None:
         self._watch = Watch(
             default_store(),
             self.global_rank,
@@ -141,7 +183,8 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         )
         self._watch.start()
         if self.root_device.type != "cpu" and groups.device_backend() is not None:
-            self.report_hangs(groups.patience(self.timeout))  # at the timeout NCCL ends the process, and names no rank
+            # At the timeout NCCL ends the process without naming a rank, so the report must come earlier.
+            self.report_hangs(groups.patience(self.timeout))
 
     def _make_groups(self) -> None:
         """Create further process groups, unless they exist."""
@@ -151,6 +194,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         self.ledger = Ledger(outside=outside.tally())
         return self.ledger
 
+    @override
     def on_train_start(self) -> None:
         """Refuse unequal numbers of batches, warn of a run that is too short for the plan, and restore random states."""
         super().on_train_start()
@@ -160,6 +204,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         self._warn_at_start()
         self._checkpoints.resume.on_train_start(self._trainer)
 
+    @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Stop if another machine is lost."""
         if self._watch is not None:
@@ -175,109 +220,77 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
 
     # ------------------------------------------------------------------ collectives
 
+    @override
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks, except in a failed run, where some may have ended."""
         if not self.interrupted:
             with self._name_failed_rank(f"barrier {args[0]!r}" if args else "barrier"):
                 super().barrier(*args, **kwargs)  # type: ignore[safe-super]
 
+    @override
     def broadcast(self, obj: T, src: int = 0) -> T:
         """Send an object of rank ``src`` to all ranks.
 
         Raises:
             TypeError: the object is not plain data, see :mod:`lightning_dopt.comm.plain`.
         """
+        if not dist.is_initialized():
+            return obj
         with self._name_failed_rank("broadcast"):
-            return plain.broadcast(obj, src) if dist.is_initialized() else obj
+            return plain.broadcast(obj, src)
 
+    @override
     def gather(self, value: T) -> dict[int, T]:
         """Return plain data of all ranks, by rank. Collective."""
+        if not dist.is_initialized():
+            return {self.global_rank: value}
         with self._name_failed_rank("agreement on a checkpoint"):
-            return dict(enumerate(plain.all_gather(value))) if dist.is_initialized() else {self.global_rank: value}
+            return dict(enumerate(plain.all_gather(value)))
 
+    @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
         if isinstance(tensor, Tensor) and dist.is_initialized():
             outside.count_all_reduce(tensor.nbytes, group)
         with self._name_failed_rank("reduction of a metric"):
-            return super().reduce(tensor, group, reduce_op)
+            # Lightning does not move logged values to the device.
+            if devices.must_move_to_device(tensor, self.root_device, group):
+                reduced = super().reduce(tensor.to(self.root_device), group, reduce_op)  # type: ignore[safe-super]
+                return tensor.copy_(reduced)
+            return super().reduce(tensor, group, reduce_op)  # type: ignore[safe-super]
 
+    @override
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
-        """Stack the tensors of all ranks."""
+        """Stack the tensors of all ranks, on the device of ``tensor``."""
         if dist.is_initialized():
             outside.count_all_gather(tensor.nbytes, group)
         with self._name_failed_rank("all_gather"):
+            if devices.must_move_to_device(tensor, self.root_device, group):
+                return super().all_gather(tensor.to(self.root_device), group, sync_grads).cpu()
             return super().all_gather(tensor, group, sync_grads)
 
     # ------------------------------------------------------------------ agreement to stop
 
-    def _flags(self, stop: bool) -> list[int]:
-        """Whether this rank stops, and whether SLURM has warned it of the time limit."""
-        return [int(stop), int(self._signal is not None and self._signal.requeues)]
-
-    def _reduce_stop(self, stop: bool) -> Callable[[], bool]:
-        """Start to exchange whether any rank stops, was warned of the time limit, or has found written weights. Collective.
-
-        Returns:
-            A function that waits for the exchange, saves after a warning, and returns whether to stop. The ledger counts the
-            wait under ``"stop"``.
-        """
-        writes = self._watched_writes
-        own = upload(self._flags(stop) + ([] if writes is None else [0]), torch.int64, self.root_device)
-        if writes is not None:
-            own[-1] = writes.written  # it may be a tensor on the device, which is not waited for
-        pending = self._reduce_max(own)
-
-        def received() -> list[int]:
-            flags: list[int] = pending().tolist()
-            if writes is not None and flags.pop():
-                writes.restart()
-            return flags
-
-        return self._acting_on(received)
+    def _reduce_stop(self, stop: bool) -> PendingStop:
+        """Start to exchange whether any rank stops, was warned of the time limit, or has found written weights. Collective."""
+        assert self._signal is not None
+        return self._flags.reduce_stop(stop, self._signal, self._watched_writes)
 
     def _agree_on_writes(self) -> None:
         """Before the plan is completed, let it follow weights that were written since the last step. Collective."""
-        if (writes := self._watched_writes) is not None:
-            writes.compare()
-            if self.reduce_boolean_decision(writes.was_written(), all=False):
-                writes.restart()
+        writes = self._watched_writes
+        if writes is None:
+            return
+        writes.compare()
+        if self.reduce_boolean_decision(writes.was_written(), all=False):
+            writes.restart()
 
     @property
     def _watched_writes(self) -> WrittenWeights | None:
         """This rank's writes, if the plan sends weights; that is the same on all ranks, whichever part they hold."""
-        sends = self.driver is not None and any(sync.what.slot == "parameters" for sync in self.driver.engine.plan)
-        return self.driver.writes if self.driver is not None and sends else None
-
-    def _acting_on(self, received: Callable[[], list[int]]) -> Callable[[], bool]:
-        def wait() -> bool:
-            stops, save = received()
-            if save and self._signal is not None:
-                self._signal.requeue()
-            return bool(stops)
-
-        return wait
-
-    def _reduce_max(self, values: Tensor) -> Callable[[], Tensor]:
-        """Start an all-reduce of the maximum, in place. Returns a function that waits for it and returns the values."""
-        outside.count_all_reduce(values.nbytes)
-        return self._start(values, lambda v: dist.all_reduce(v, dist.ReduceOp.MAX, async_op=True))
-
-    def _start(self, values: Tensor, collective: Callable[[Tensor], Any]) -> Callable[[], Tensor]:
-        with self._name_failed_rank("agreement between steps"):
-            work = collective(values)
-
-        def wait() -> Tensor:
-            began = time.perf_counter()
-            with self._name_failed_rank("agreement between steps"):
-                if values.is_cpu:
-                    work.wait()
-                else:  # the values are read next, which would block without a timeout
-                    groups.complete(work, self.timeout)
-            self.ledger.stalled("stop", time.perf_counter() - began)
-            return values
-
-        return wait
+        if self.driver is not None and any(sync.what.slot == "parameters" for sync in self.driver.engine.plan):
+            return self.driver.writes
+        return None
 
     # ------------------------------------------------------------------ failure and end
 
@@ -292,7 +305,9 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
 
     def _diagnose(self, label: str, step: int) -> str:
         """Say who is missing after communication has failed, or nothing if that is not known."""
-        return self._watch.diagnose(label, step) if self._watch is not None else ""
+        if self._watch is None:
+            return ""
+        return self._watch.diagnose(label, step)
 
     def _waiting(self) -> Waiting | None:
         """The message of the plan that this rank or its device waits for."""
@@ -303,9 +318,11 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         waiting = self._waiting()
         return waiting.step if waiting is not None else None
 
+    @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks, unless all have agreed to stop."""
-        if self._watch is not None and not (self._signal is not None and self._signal.agreed):
+        agreed_to_stop = self._signal is not None and self._signal.agreed
+        if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)
         super().on_exception(exception)
 
@@ -314,17 +331,22 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         if self.driver is not None and self.world_size > 1:
             self._own_states = self.driver.engine.run(self.driver.copies.unite(self.driver.engine))
 
+    @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
         """Read a checkpoint; with ``weights_only`` it may also hold paths and NumPy's values."""
         with plain.allowed():
             return super().load_checkpoint(checkpoint_path, **kwargs)
 
+    @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return the state of an optimizer for a checkpoint: this replica's own, also after training."""
         inner = _private.unwrap_optimizer(optimizer)
-        with patched(inner, state=self._own_states[inner]) if inner in self._own_states else nullcontext():
+        if inner not in self._own_states:
+            return super().optimizer_state(optimizer)
+        with patched(inner, state=self._own_states[inner]):
             return super().optimizer_state(optimizer)
 
+    @override
     def on_train_end(self) -> None:
         """Log the bytes of the whole run."""
         super().on_train_end()
@@ -338,6 +360,7 @@ class BaseStrategy(KnownOptions, WritesWholeFiles, RankFiles, OnDevice):
         if signal is not None:
             signal.undo()
 
+    @override
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
         driver, self.driver = self.driver, None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine import Engine
@@ -48,6 +49,7 @@ class WeightSwap(_Swap):
             for t, value in zip(engine.buffers.buffers.values(), own, strict=True):
                 t.copy_(value)
 
+    @override
     def toggle(self) -> None:
         """Exchange the module's weights with those held here."""
         with self.engine.flat.gathered():
@@ -92,6 +94,7 @@ class LeftWeights(_Swap):
         """The tensors of the module that a swap overwrites; parameters get other memory instead."""
         return list(self.buffers)
 
+    @override
     def toggle(self) -> None:
         """Exchange the module's weights with those held here."""
         for tensor, own in self.own.items():

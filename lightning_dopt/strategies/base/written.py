@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 import torch
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt.engine import Engine
@@ -66,7 +67,7 @@ class WrittenWeights(Writes):
         if not self._after_backward:
             self._begin_step()
             if not self.engine.begun:
-                self.hold()
+                self.protect()
         elif not self.has_begun and not self.engine.step:
             self.synced()
 
@@ -87,6 +88,7 @@ class WrittenWeights(Writes):
         self.compare()
         self._in_step = True
 
+    @override
     def compare(self) -> None:
         """See :meth:`Writes.compare`; within a step, it does nothing."""
         if not self.active or self._in_step:
@@ -95,14 +97,14 @@ class WrittenWeights(Writes):
         if self._spoiler is not None and self.on_write != "note":
             self.warn(self._spoiler, "load them before fit, or use DiLoCoStrategy")
 
+    @override
     def stepped(self) -> None:
-        """See :meth:`Writes.stepped`."""
         self._in_step = False
         if self.active:
             super().stepped()
 
+    @override
     def synced(self) -> None:
-        """See :meth:`Writes.synced`."""
         if self.active:
             super().synced()
 
@@ -113,7 +115,7 @@ class WrittenWeights(Writes):
         if self.active:
             self.written = True
 
-    def hold(self) -> None:
+    def protect(self) -> None:
         """Keep written weights out of all rounds until :meth:`restart`. Call it before syncs run; it waits for the device."""
         if not (self.can_restart and self.was_written()):
             return

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
@@ -34,6 +35,7 @@ class BilevelModule(LightningModule):
     """Learning rate of the default optimizer of the upper level."""
 
     @property
+    @override
     def automatic_optimization(self) -> bool:
         """False: the strategy calls the optimizers."""
         return False
@@ -74,6 +76,7 @@ class BilevelModule(LightningModule):
             )
         return batch["lower"], batch["upper"]
 
+    @override
     def configure_optimizers(self) -> Any:
         """Two optimizers, the lower one first: plain SGD with :attr:`lower_lr` and :attr:`upper_lr`.
 
@@ -84,6 +87,7 @@ class BilevelModule(LightningModule):
             torch.optim.SGD(list(self.upper_parameters()), lr=self.upper_lr),
         ]
 
+    @override
     def training_step(self, batch: Any, batch_idx: int) -> None:
         """Take a step with all three variables.
 

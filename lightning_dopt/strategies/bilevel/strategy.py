@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
+from typing_extensions import override
 
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
@@ -114,6 +115,7 @@ class BilevelStrategy(ReplicaStrategy):
 
     # ------------------------------------------------------------------ start
 
+    @override
     def setup_optimizers(self, trainer: Any) -> None:
         """Create the optimizers, and refuse a module without two levels."""
         module, name = self.lightning_module, type(self).__name__
@@ -131,6 +133,7 @@ class BilevelStrategy(ReplicaStrategy):
             _check_optimizers(name, [_private.unwrap_optimizer(o) for o in self.optimizers], levels)
             warn_of_skipped_hooks(name, trainer)
 
+    @override
     def _make_engine(self, index: OptimizerIndex) -> Engine:
         module, world = self.lightning_module, self.world
         assert isinstance(module, BilevelModule)

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt.engine.equal import same_but_for_rounding
 from lightning_dopt.errors import RefusalError
@@ -22,24 +23,28 @@ class AnchorModel(ConsensusModel):
 
     _shows_anchors = False
 
+    @override
     def measure(self) -> None:
         """Do nothing: between rounds, members do not communicate."""
 
+    @override
     def model(self, read_only: bool = False) -> WeightSwap:
         """The anchors, to be swapped in."""
         assert isinstance(self.engine, ElasticEngine)
         with torch.no_grad():
             return WeightSwap(self.engine, self.engine.anchors())
 
+    @override
     def renew(self) -> None:
         """Do nothing: between rounds, members do not communicate."""
 
+    @override
     def show(self, read_only: bool = False) -> None:
-        """See :meth:`ConsensusModel.show`."""
         assert isinstance(self.engine, ElasticEngine)
         super().show(read_only)
         self._shows_anchors = not self.engine.written
 
+    @override
     def hide(self) -> bool:
         """See :meth:`ConsensusModel.hide`; rounding errors do not count as written weights."""
         assert isinstance(self.engine, ElasticEngine)
@@ -58,8 +63,8 @@ class AnchorModel(ConsensusModel):
             for field in lane.fields
         )
 
+    @override
     def leave(self) -> None:
-        """See :meth:`ConsensusModel.leave`."""
         self._left = swap = self.model()
         swap.toggle()
 
@@ -84,6 +89,7 @@ class BetweenBatches(Callback):
         if len(trainer.optimizers) == 1:
             self.total = trainer.max_steps if trainer.max_steps > 0 else trainer.estimated_stepping_batches
 
+    @override
     def on_train_batch_end(self, trainer: Any, pl_module: LightningModule, *_: Any) -> None:
         """Continue the round, if the batch ended with an optimizer step."""
         rounds, engine = self.rounds, self.rounds.engine

@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any, Literal
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration, check_int
@@ -164,20 +165,24 @@ class ElasticStrategy(ReplicaStrategy):
     # ------------------------------------------------------------------ start
 
     @property
+    @override
     def writes(self) -> bool:  # type: ignore[override]
         """Whether this worker writes checkpoints: the first member of the last round does."""
         return self.world is None or self.world.rank == 0
 
     @property
+    @override
     def restore_checkpoint_after_setup(self) -> bool:
         """True: a worker that joins gets its checkpoint from a member in :meth:`setup`."""
         return True
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """This worker's share of the data."""
         return {"num_replicas": self.workers, "rank": self.worker}
 
+    @override
     def set_world_ranks(self) -> None:
         """See :class:`ReplicaStrategy`; more than one process per Trainer is refused."""
         size = self.num_nodes * self.num_processes
@@ -188,6 +193,7 @@ class ElasticStrategy(ReplicaStrategy):
             )
         super().set_world_ranks()
 
+    @override
     def _make_world(self) -> ProcessGroupWorld:
         return ElasticWorld()
 
@@ -219,6 +225,7 @@ class ElasticStrategy(ReplicaStrategy):
                 f"{type(self).__name__} needs torchft: pip install torchft 'opentelemetry-sdk<1.46' ({error})"
             ) from error
 
+    @override
     def setup(self, trainer: Trainer) -> None:
         """Start together with the other workers, or join a run with the state of a member."""
         if trainer.state.fn != TrainerFn.FITTING:
@@ -236,6 +243,7 @@ class ElasticStrategy(ReplicaStrategy):
         if self._restore is not None:
             self._join(trainer, self._restore)
 
+    @override
     def _begin_training(self) -> None:
         """Keep the anchors, which come from the members.
 
@@ -250,6 +258,7 @@ class ElasticStrategy(ReplicaStrategy):
                 "__init__, setup or configure_model"
             )
 
+    @override
     def _share_start(self, module: LightningModule) -> None:
         """Wait for all workers, and take the weights of one; or wait for the end of a round, to join a run."""
         self._members = self._elastic.members = self.make_members()
@@ -307,12 +316,13 @@ class ElasticStrategy(ReplicaStrategy):
         self._restore = checkpoint
         _private.resume_from(trainer, checkpoint)
 
+    @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
         """The state from a member for a worker that joins, also if a file was given; otherwise the file."""
         return self._restore if self._restore is not None else super().load_checkpoint(checkpoint_path, **kwargs)
 
+    @override
     def on_train_start(self) -> None:
-        """See :class:`ReplicaStrategy`."""
         super().on_train_start()
         self._restore = None
         self._move_copies()
@@ -339,9 +349,11 @@ class ElasticStrategy(ReplicaStrategy):
     # ------------------------------------------------------------------ changes of the weights
 
     @property
+    @override
     def _on_write(self) -> OnWrite:
         return "note"
 
+    @override
     def look_for_writes(self) -> None:
         """Tell the engine if the user's code has overwritten the weights. Waits for the device."""
         super().look_for_writes()
@@ -358,12 +370,13 @@ class ElasticStrategy(ReplicaStrategy):
             yield
         self._writes.synced()
 
+    @override
     def on_validation_end(self) -> None:
-        """See :class:`ReplicaStrategy`."""
         super().on_validation_end()
         if self.fitting:
             self.look_for_writes()
 
+    @override
     def _warn_at_start(self) -> None:
         """Give no warning of a run with one rank: other workers may join at any time."""
         assert self.driver is not None
@@ -391,11 +404,12 @@ class ElasticStrategy(ReplicaStrategy):
 
     # ------------------------------------------------------------------ checkpoints and end
 
+    @override
     def own_checkpoint(self) -> dict[str, Any]:
-        """See :class:`ReplicaStrategy`."""
         self.rounds.wait()  # a failure must abandon the round, not the save
         return super().own_checkpoint()
 
+    @override
     def finish_training(self) -> None:
         """Complete the current round, and leave the anchors in the module."""
         if self.driver is None or self.interrupted:
@@ -415,6 +429,7 @@ class ElasticStrategy(ReplicaStrategy):
         with self.driver.copies.following():  # eval() of a schedule-free optimizer computes the final model from them
             super().finish_training()
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """See :class:`ReplicaStrategy`; one worker writes."""
         if self.writes:
@@ -422,12 +437,14 @@ class ElasticStrategy(ReplicaStrategy):
                 self.rounds.wait()
             super().save_checkpoint(checkpoint, filepath, storage_options)
 
+    @override
     def remove_checkpoint(self, filepath: Any) -> None:
         """See :class:`ReplicaStrategy`; one worker removes."""
         with warns_on_error(f"files of {filepath} cannot be removed"):
             if self.writes and whole_files.exists(filepath):
                 super().remove_checkpoint(filepath)
 
+    @override
     def teardown(self) -> None:
         """Leave the members."""
         if self._members is not None:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import TrainerFn, _private
@@ -27,16 +28,19 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
     _checkpoints: PipelineCheckpoints
     _show: Callable[[], None] | None = None
 
+    @override
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks, or only on that of the last stage."""
         step = super().validation_step
         return self._evaluated(lambda: step(*args, **kwargs))
 
+    @override
     def test_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks, or only on that of the last stage."""
         step = super().test_step
         return self._evaluated(lambda: step(*args, **kwargs))
 
+    @override
     def predict_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks."""
         with patched(self.staged, in_step=True):
@@ -47,6 +51,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         with patched(self.staged, in_step=True):
             return self.staged.evaluate_on_last(step) if self.outputs == "last" else step()
 
+    @override
     def on_validation_start(self) -> None:
         """Swap in the mean of all replicas, if there are several."""
         super().on_validation_start()
@@ -59,6 +64,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         if self.replicas is not None:
             self.replicas.consensus.show()
 
+    @override
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in."""
         if self.replicas is not None and self._trainer.state.fn == TrainerFn.FITTING:
@@ -78,6 +84,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
             if self.parts.follow() and self.replicas is not None:
                 self.replicas.reconnect()
 
+    @override
     def finish_training(self) -> None:
         """Make the module whole again, with the mean of all replicas."""
         if self.parts is None or self.interrupted:
@@ -99,6 +106,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
             with self._name_failed_rank("buffers of the module"):
                 self.parts.share_buffers(self.staged.last, self._own_pipeline())
 
+    @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The whole model on the rank that writes checkpoints: the mean of all replicas. Collective."""
         self._refuse_within_whole_model()
@@ -108,6 +116,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         with self._name_failed_rank("weights for a checkpoint"):
             return self._checkpoints.state_dict()
 
+    @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """The optimizer state of the whole model on the rank that writes checkpoints. Collective."""
         inner = _private.unwrap_optimizer(optimizer)
@@ -116,25 +125,30 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         with self._name_failed_rank("optimizer states for a checkpoint"):
             return self._checkpoints.optimizer_state(inner)
 
+    @override
     def load_optimizer_state_dict(self, checkpoint: Any) -> None:
         """Load the optimizer states of this rank's stages."""
         self._checkpoints.load_optimizers(checkpoint)
 
     # ------------------------------------------------------------------ the whole model
 
+    @override
     def _is_spread(self) -> bool:
         return self.parts is not None and self.parts.module is self.lightning_module
 
+    @override
     def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
         assert self.parts is not None
         self._share_buffers()
         with self._checkpoints.mean_model():
             return self.parts.gather(device)
 
+    @override
     def _ordinary_module(self) -> AbstractContextManager[None]:
         assert self.staged is not None
         return self.staged.usual_forward()
 
+    @override
     def _take_values(self, values: Mapping[str, Tensor]) -> None:
         assert self.parts is not None
         self.parts.take(values)

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from typing_extensions import override
 
 from lightning_dopt.checkpoints.resumable_loader import is_stateful
 from lightning_dopt.checkpoints.rng import portable_state, set_portable_state
@@ -53,6 +54,7 @@ class PipelineRanks(Collectives):
     # ------------------------------------------------------------------ layout
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """All ranks of a pipeline read the same batches: they are one replica."""
         return {"num_replicas": self._pipelines, "rank": self.global_rank // (self.world_size // self._pipelines)}
@@ -77,6 +79,7 @@ class PipelineRanks(Collectives):
             f"{self.activation_link!r}, gradient_link={self.gradient_link!r}, seed={self.seed}"
         )
 
+    @override
     def process_dataloader(self, dataloader: object) -> object:
         """Repeat batches if a link needs lazy sampling.
 
@@ -93,6 +96,7 @@ class PipelineRanks(Collectives):
         self._lazy = LazyBatches(dataloader, self.probability, self.seed, lambda: trainer.current_epoch)
         return super().process_dataloader(self._lazy)
 
+    @override
     def _make_groups(self) -> None:
         if self._mesh is not None:
             return
@@ -130,11 +134,13 @@ class PipelineRanks(Collectives):
 
     # ------------------------------------------------------------------ reductions
 
+    @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce over replicas. With one pipeline this is the tensor itself, as all its ranks have the same value."""
         replicas = self._same_stages()
         return tensor if replicas is None else super().reduce(tensor, group or replicas, reduce_op)
 
+    @override
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         """Whether ``decision`` is true on all ranks, or with ``all=False`` on any."""
         # Not through reduce(), which leaves out the other stages.
@@ -146,13 +152,16 @@ class PipelineRanks(Collectives):
     # ------------------------------------------------------------------ failures
 
     @property
+    @override
     def _stopped_together(self) -> bool:
         return isinstance(sys.exc_info()[1], SIGTERMException)
 
     @property
+    @override
     def _step(self) -> int:
         return self.pipeline.runners[0].step if self.pipeline is not None else 0
 
+    @override
     def _diagnose(self, label: str, step: int) -> str:
         """Name the missing rank and its stages."""
         who = super()._diagnose(label, step)
@@ -162,6 +171,7 @@ class PipelineRanks(Collectives):
         held = sorted({stage for _, stage in self.pipeline.program.held(int(named[1]) % self.pipeline.p2p.size)})
         return f"{who}; rank {named[1]} has stage {', '.join(map(str, held))}"
 
+    @override
     def teardown(self) -> None:
         """Close the groups of processes, unless other ranks have failed."""
         self._lazy = None

@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
@@ -39,11 +41,13 @@ class PipelineReplicas(PlanDriver):
     def __init__(self, trainer: Trainer, plan: Plan, world: World, foreign: Collection[str]) -> None:
         super().__init__(trainer, partial(_make_engine, plan, trainer.lightning_module, world, foreign), watches=False)
 
+    @override
     def _connect(self) -> None:
         super()._connect()
         self.consensus = ConsensusModel(self.engine)
         """The mean of all replicas."""
 
+    @override
     def before_step(self) -> None:
         """Run the syncs that come before the forward pass."""
         self.refuse_new_parameters("PipelineStrategy(pipeline_size=...)")
@@ -64,6 +68,7 @@ class PipelineReplicas(PlanDriver):
             weights = copied({name: value for name, value in self.module.state_dict().items() if not is_absent(value)})
         return {"weights": weights, "engine": copied(self.engine.state_dict())}
 
+    @override
     def close(self) -> None:
         """Release the engine after a fit, also after an error."""
         self.consensus.hide()

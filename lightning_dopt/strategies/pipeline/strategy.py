@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torchmetrics import Metric
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
@@ -169,6 +170,7 @@ class PipelineStrategy(PipelineEvaluation):
 
     # ------------------------------------------------------------------ start
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
@@ -184,6 +186,7 @@ class PipelineStrategy(PipelineEvaluation):
         size = self.num_nodes * self.num_processes // self._pipelines
         return checks.program_for(self.schedule, size, self.num_microbatches, self.chunks)
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Cut the module, and create the pipeline and the optimizers of this rank's stages.
 
@@ -265,6 +268,7 @@ class PipelineStrategy(PipelineEvaluation):
         self._undo.append(attached(module, self.heads))
         return with_heads
 
+    @override
     def setup_optimizers(self, trainer: Any) -> None:
         """Create the optimizers of the whole model; parameters of other ranks never have a gradient."""
         super().setup_optimizers(trainer)
@@ -315,6 +319,7 @@ class PipelineStrategy(PipelineEvaluation):
 
     # ------------------------------------------------------------------ the step
 
+    @override
     def _start_training(self) -> None:
         """Refuse loaders that do not suit a pipeline, and free the stages of other ranks."""
         if self.probability is not None and len(loops.training_loaders(self._trainer) or ()) > 1:
@@ -323,6 +328,7 @@ class PipelineStrategy(PipelineEvaluation):
         self._follow_hooks()
         self.parts.free()
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a batch forward and backward through all stages. Returns its loss with the gradients of this rank's stages."""
         assert self.staged is not None
@@ -336,12 +342,14 @@ class PipelineStrategy(PipelineEvaluation):
         with patched(self, _trains=True):
             return self.staged.train(batch, number, fresh)
 
+    @override
     def pre_backward(self, closure_loss: Tensor) -> None:
         """Prepare the replicas' gradient sync: backward adds the stages' gradients next."""
         super().pre_backward(closure_loss)
         if self.replicas is not None:
             self.replicas.watch_gradients()
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer with the parameters of this rank's stages."""
         assert self.pipeline is not None
@@ -360,6 +368,7 @@ class PipelineStrategy(PipelineEvaluation):
 
     # ------------------------------------------------------------------ end
 
+    @override
     def teardown(self) -> None:
         """Restore the module and release this rank's resources, without waiting for other ranks."""
         while self._undo:

@@ -9,6 +9,7 @@ from statistics import median
 from typing import Any
 
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.comm import Link, plain
@@ -108,6 +109,7 @@ class PlannedStrategy(ReplicaStrategy):
 
     # ------------------------------------------------------------------ measure
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Measure the links and the device, unless a method has been chosen."""
         fits = trainer.state.fn == TrainerFn.FITTING
@@ -144,6 +146,7 @@ class PlannedStrategy(ReplicaStrategy):
         with self._name_failed_rank("measurement of the links"):
             return measure_link(self.world, self.root_device)
 
+    @override
     def on_train_start(self) -> None:
         """Refuse a run of unknown length."""
         super().on_train_start()
@@ -152,12 +155,14 @@ class PlannedStrategy(ReplicaStrategy):
                 "PlannedStrategy: the Trainer does not know the number of steps, set steps=... or max_steps"
             )
 
+    @override
     def pre_backward(self, closure_loss: Any) -> None:
         """Note the start of a backward pass."""
         super().pre_backward(closure_loss)
         if self._steps is not None:
             self._steps.begin_backward()
 
+    @override
     def after_backward(self) -> None:
         """Note the end of a backward pass; after the first step's last one, choose."""
         self._end_passes()
@@ -176,6 +181,7 @@ class PlannedStrategy(ReplicaStrategy):
             assert self.driver is not None
             self.driver.wrap(lambda: None, optimizer)()  # the gradients are complete: the new plan sends them
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step the optimizer; in the first steps also measure, choose, and check the choice."""
         if self._steps is None:
@@ -332,7 +338,6 @@ class PlannedStrategy(ReplicaStrategy):
         """End the plan of the present engine, and run the new one from the same step on."""
         old = self.engine
         assert old is not None
-        assert self._signal is not None
         old.run(old.finish())
         if unite and not any(sync.when.at_end for sync in old.plan):
             old.run(old.average(list(old.parameters)))
@@ -340,10 +345,7 @@ class PlannedStrategy(ReplicaStrategy):
         engine = self.engine
         assert engine is not None
         engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, "began": old.began})
-        self._signal.late = self.plan.overlaps or self.leave_out > 0
-        at_once = self.in_step and engine.together and not self._signal.late
-        self._signal.exchange_now = self._exchange_now if at_once else None
-        self._stop_between_rounds()
+        self._fit_signals_to_plan()
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, self._trainer.callbacks)
 
@@ -362,6 +364,7 @@ class PlannedStrategy(ReplicaStrategy):
         self._times = SharedTimes(self.world.ledger, WINDOW)
         self._plan_watch = PlanWatch(run, method, options, self.prefer, self.max_loss) if self.is_global_zero else None
 
+    @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Exchange times with other ranks now and then, and say if another method would be clearly faster by now."""
         super().on_train_batch_start(batch, batch_idx)
@@ -380,10 +383,12 @@ class PlannedStrategy(ReplicaStrategy):
             )
 
     @property
+    @override
     def logs(self) -> bool:
         """Whether batches are measured, or the present one is logged."""
         return self._steps is not None or self._times is not None or super().logs
 
+    @override
     def log_communication(self) -> None:
         """End the batch."""
         super().log_communication()
@@ -391,6 +396,7 @@ class PlannedStrategy(ReplicaStrategy):
             if times is not None:
                 times.end_batch()
 
+    @override
     def before_validation(self) -> None:
         """Leave validation out of the times."""
         super().before_validation()
@@ -400,6 +406,7 @@ class PlannedStrategy(ReplicaStrategy):
 
     # ------------------------------------------------------------------ checkpoints
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Save the choice, too."""
         if self._steps is not None:
@@ -408,6 +415,7 @@ class PlannedStrategy(ReplicaStrategy):
             self._saved.pop(str(filepath), None)
         super().save_checkpoint({**checkpoint, _KEY: self._chosen}, filepath, storage_options)
 
+    @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
         """Also take the choice from there. A tuner that returns to the start of its fit also undoes the choice."""
         if self.driver is not None and str(checkpoint_path) in self._saved:

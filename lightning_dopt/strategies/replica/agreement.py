@@ -2,202 +2,146 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Callable
-from contextlib import nullcontext
-from typing import Literal
+from contextlib import ExitStack
+from typing import Protocol
 
-import torch
-
-from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.engine.gradient_half import GradientHalf
-from lightning_dopt.flat.layouts import conform_states
-from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info
-from lightning_dopt.plan import Plan
-from lightning_dopt.strategies.base.checks import refuse_unequal_names
-from lightning_dopt.strategies.base.collectives import Collectives
-from lightning_dopt.strategies.base.consensus import ConsensusModel
-from lightning_dopt.strategies.base.written import WrittenWeights
+from lightning_dopt.processes.stop_signal import StopSignal
+from lightning_dopt.processes.watch import Watch
+from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.replica.changes import Changes
-from lightning_dopt.strategies.replica.pacer import Pacer
 from lightning_dopt.strategies.replica.places import Place, refuse_places
 
 
-class Agreement(Collectives):
-    """Ranks with an engine each. They exchange a few numbers where they synchronize anyway, and act on them alike."""
-
-    plan: Plan
-    evaluate: Literal["auto", "consensus", "anchor", "local"]
-    consensus: ConsensusModel | None = None
-    pacer: Pacer | None = None
-    _changes: Changes | None = None
-    _begun = False
-    """Whether the first step of this fit has started."""
-    _resumed = False
-    """Whether this fit continues from the replicas' files of a checkpoint."""
-
-    @abstractmethod
-    def _connect(self) -> None:
-        """Create the engine, and what depends on it, for the parameters that are trainable now."""
-
-    @abstractmethod
-    def _share_start(self, module: LightningModule) -> None:
-        """Broadcast the weights that training starts from. Collective."""
+class AgreeingRank(Protocol):
+    """The attributes of a strategy that :class:`Agreement` uses."""
 
     @property
-    def fitting(self) -> bool:
-        """Whether this is a fit with an engine."""
-        module = self.lightning_module
-        return self.engine is not None and module is not None and module.trainer.state.fn == TrainerFn.FITTING
+    def global_rank(self) -> int:
+        """This rank."""
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks."""
 
     @property
     def in_step(self) -> bool:
-        """Whether all ranks take the same steps, so that a collective between two steps is possible."""
-        return self.world_size > 1 and not self.tolerant
+        """Whether all ranks take the same steps."""
 
     @property
-    def _writes(self) -> WrittenWeights:
-        assert self.driver is not None
-        return self.driver.writes
+    def interrupted(self) -> bool:
+        """Whether the run has failed."""
 
     def look_for_writes(self) -> None:
-        """Look for weights that the user's code has written, unless the module holds others than the replica's own."""
-        if self.driver is not None and self.consensus is not None and not self.consensus.shown:
-            self.driver.writes.compare()
+        """Look for weights that the user's code has written."""
 
-    def _start_training(self) -> None:
-        """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded."""
-        if self.engine is not None:
-            self.engine.flat.reclaim()
-            self.engine.flat.hand_back()
-        conform_states(self.optimizers)
 
-    def _trains_alone(self) -> bool:
-        """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
-        return False
+class Agreement:
+    """Exchanges a few numbers where the ranks of one fit synchronize anyway, and acts on them alike on all ranks.
 
-    def _syncs_next(self) -> bool:
-        engine = self.engine
-        assert engine is not None
-        if engine.world.leave_out is not None:  # ranks ask with a sync, and look for the answer after it
+    Args:
+        rank: The strategy.
+        driver: Has the present engine, and knows of written weights.
+        flags: Sends the numbers.
+        changes: Finds and follows changes of the set of trainable parameters.
+        watch: Is told when this rank has run out of batches.
+    """
+
+    signal: StopSignal
+    """Knows of SLURM's warning. It is set after construction, since it calls this object before each batch."""
+
+    def __init__(
+        self, rank: AgreeingRank, driver: PlanDriver, flags: FlagExchange, changes: Changes, watch: Watch | None
+    ) -> None:
+        self._rank = rank
+        self._driver = driver
+        self._flags = flags
+        self._changes = changes
+        self._watch = watch
+
+    def is_due(self) -> bool:
+        """Return whether ranks agree before the next step, because they synchronize in it anyway."""
+        engine = self._driver.engine
+        if engine.world.leave_out is not None:
+            # Ranks send their request with a sync, and look for those of the others in the step after it.
             return engine.communicates() or engine.communicates(engine.step)
         return engine.waits_for_all()
 
-    def _exchange(self, stop: bool) -> Callable[[], bool]:
-        """Start to agree before a step, see :meth:`_agree`."""
-        if not self.in_step:
-            return self._broadcast_stop(stop)
-        assert self.engine is not None
-        assert self._changes is not None
-        self.look_for_writes()
-        carrier, trained = self.engine.carrier, self._changes.trained
-        # On all ranks alike: new layers need mean gradients at once.
-        if trained and self.engine.world.leave_out is None:
-            carrier = None
-        return self._agree(stop, Place.BATCH) if carrier is None else self._ask(stop, trained, carrier)
+    def before_step(self, stop: bool) -> PendingStop:
+        """Start to agree before a step with a sync. If the plan's messages can carry a request, send only that."""
+        self._rank.look_for_writes()
+        engine = self._driver.engine
+        requests = engine.carrier
+        trainable_changed = self._changes.trainable_changed
+        # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
+        cannot_wait = trainable_changed and engine.world.leave_out is None
+        if requests is None or cannot_wait:
+            return self._start(stop, Place.BATCH)
+        return self._start_on_request(stop, trainable_changed, requests)
 
-    def _ask(self, stop: bool, trained: bool, carrier: LeaveOut | GradientHalf) -> Callable[[], bool]:
-        """Agree only after a round in which a rank has asked for it. The question travels with what is sent anyway."""
-        warned = self._signal is not None and self._signal.requeues
-        carrier.asks = stop or warned or trained or self._writes.was_written()
+    def between_syncs(self, stop: bool) -> bool:
+        """Agree now, and return whether to stop. Other ranks do the same, or take part before their next sync."""
+        wait = self._start(stop, Place.ALONE)
+        return wait()
 
-        def wait() -> bool:
-            asked, carrier.asked = carrier.asked, False
-            return asked and self._agree(stop, Place.BATCH)()
-
-        return wait
-
-    def _exchange_now(self, stop: bool) -> bool:
-        """Agree between two syncs of the plan: other ranks do the same, or wait at the next sync."""
-        return self._agree(stop, Place.ALONE)()
-
-    @property
-    def _stopped_together(self) -> bool:
-        return super()._stopped_together and self.in_step
-
-    def _agree(self, stop: bool, place: Place) -> Callable[[], bool]:
-        """Start one small all-reduce between all ranks.
-
-        Returns:
-            A function that waits for the result, acts on it, and returns whether to stop.
-        """
-        assert self.engine is not None
-        assert self._changes is not None
-        places = [0] * self.world_size
-        places[self.global_rank] = place.at(self.engine.step)  # with zeros elsewhere, the maximum is a gather
-        own = upload([*places, *self._flags(stop), self._changes.trained, 0], torch.int64, self.root_device)
-        own[-1] = self.driver is not None and self._writes.written
-        pending = self._reduce_max(own)
-
-        def wait() -> bool:
-            *reached, stops, requeues, trained, written = pending().tolist()
-            kinds = set(map(Place.of, reached))
-            training = kinds <= {Place.ALONE, Place.BATCH}  # a run saved at validation would not repeat it
-            if requeues and training and self._signal is not None:
-                self._signal.requeue()
-            if Place.ALONE in kinds:  # these ranks have not reached this place yet
-                return (training and bool(stops)) or (place != Place.ALONE and self._agree(stop, place)())
-            refuse_places(reached)
-            if trained:
-                self._adopt()
-            elif written:
-                self._writes.restart()
-            return bool(stops)
-
-        return wait
-
-    def _adopt(self) -> None:
-        """Follow a changed set of trainable parameters on all ranks.
-
-        Raises:
-            ValueError: ranks train different parameters.
-        """
-        module, old = self.lightning_module, self.engine
-        assert module is not None
-        assert old is not None
-        now = [name for name, p in module.named_parameters() if p.requires_grad]
-        refuse_unequal_names(now, self.world_size)
-        old.run(old.restart())  # waits for messages in flight, which the new engine would not know
-        before = {name: id(p) for name, p in old.parameters.items()}
-        self._connect()
-        engine = self.engine
-        assert engine is not None
-        new = [name for name, p in engine.parameters.items() if before.get(name) != id(p)]
-        engine.load_schedules(old.schedules())
-        engine.run(engine.restart())
-        engine.run(engine.average(new))
-        what = f"{len(new)} parameters are new, such as {new[0]!r}" if new else "some are no longer trained"
-        rank_zero_info(f"step {engine.step}: the plan follows {len(now)} parameters from now on; {what}")
-
-    def _begin_training(self) -> None:
-        """Before the first forward pass, follow changes by hooks since :meth:`setup`: loaded weights, frozen or new layers."""
-        self._begun = True
-        assert self._changes is not None
-        module = self.lightning_module
-        assert module is not None
-        changed = self._on_any_rank(self._changes.since_start)
-        if not changed:
-            return
-        if self._resumed:
-            self._adopt() if self._on_any_rank(self._changes.trained) else self._writes.restart()
-            return
-        self._share_start(module)
-        self._connect()
-
-    def _on_any_rank(self, value: bool) -> bool:
-        return self.reduce_boolean_decision(value, all=False) if self.world_size > 1 else value
-
-    def after_epoch(self) -> None:
-        """Check that all ranks have come to the end of the epoch."""
-        if any(not sync.when.at_end for sync in self.plan):
-            self._compare_places(Place.EPOCH)
-
-    def _compare_places(self, place: Place) -> None:
+    def compare_places(self, place: Place) -> None:
         """Check that all ranks have reached the same place: one with fewer batches would wait for ever."""
-        self.look_for_writes()
-        if self.driver is not None and self.world_size == 1:
-            self.driver.writes.hold()
-        if self.in_step and self.engine is not None and not self.interrupted:
-            with self._watch.resting(self.engine.step) if self._watch is not None else nullcontext():
-                self._agree(False, place)()
+        self._rank.look_for_writes()
+        if self._rank.world_size == 1:
+            self._driver.writes.protect()
+        if not self._rank.in_step or self._rank.interrupted:
+            return
+        with ExitStack() as stack:
+            if self._watch is not None:
+                stack.enter_context(self._watch.resting(self._driver.engine.step))
+            wait = self._start(False, place)
+            wait()
+
+    def _start_on_request(self, stop: bool, trainable_changed: bool, requests: LeaveOut | GradientHalf) -> PendingStop:
+        """Agree only after a round in which a rank has asked for it. The request travels with what is sent anyway."""
+        requests.asks = stop or self.signal.requeues or trainable_changed or self._driver.writes.was_written()
+
+        def wait_if_asked() -> bool:
+            if not requests.asked:
+                return False
+            requests.asked = False
+            wait = self._start(stop, Place.BATCH)
+            return wait()
+
+        return wait_if_asked
+
+    def _start(self, stop: bool, place: Place) -> PendingStop:
+        """Start one small all-reduce with the place and the flags of each rank."""
+        # With zeros for all other ranks, the maximum gathers the places.
+        places = [0] * self._rank.world_size
+        places[self._rank.global_rank] = place.at(self._driver.engine.step)
+        flags = [*places, stop, self.signal.requeues, self._changes.trainable_changed]
+        pending = self._flags.maximum(flags, self._driver.writes)
+
+        def wait() -> bool:
+            *reached, any_stops, any_requeues, trainable_changed, any_written = pending()
+            kinds = set(map(Place.of, reached))
+            # A run that is saved at the start of a validation would not repeat that validation.
+            all_train = kinds <= {Place.ALONE, Place.BATCH}
+            if any_requeues and all_train:
+                self.signal.requeue()
+
+            if Place.ALONE in kinds:
+                if any_stops and all_train:
+                    return True
+                if place == Place.ALONE:
+                    return False
+                # Some ranks have answered from between two syncs. They agree once more when they reach this place.
+                wait_again = self._start(stop, place)
+                return wait_again()
+
+            refuse_places(reached)
+            if trainable_changed:
+                self._changes.follow_trainable(self._driver)
+            elif any_written:
+                self._driver.writes.restart()
+            return bool(any_stops)
+
+        return wait

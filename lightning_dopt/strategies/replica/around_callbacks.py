@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from typing_extensions import override
+
 from lightning_dopt.lightning import Callback
 
 if TYPE_CHECKING:
-    from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
 
 
@@ -30,11 +31,13 @@ class BeforeCallbacks(Callback):
         if not gradients:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
 
+    @override
     def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
         """Synchronize gradients, so that hooks see their mean, as with DDP."""
         self.strategy.after_backward()
 
     @property
+    @override
     def on_train_batch_end(self) -> Any:
         """Log the communication of the batch; ``None`` after batches that are not logged."""
         return self._log if self.strategy.logs else None
@@ -42,15 +45,18 @@ class BeforeCallbacks(Callback):
     def _log(self, trainer: Any, pl_module: Any, *_: Any) -> None:
         self.strategy.log_communication()
 
+    @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Swap in the consensus model."""
         self.strategy.before_validation()
         trainer.callbacks.append(AfterCallbacks(self.strategy))
 
+    @override
     def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Log the distance between replicas."""
         self.strategy.log_distance()
 
+    @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Check that all ranks are at the end of the epoch."""
         self.strategy.after_epoch()
@@ -65,14 +71,16 @@ class AfterCallbacks(Callback):
         strategy: Strategy of this fit.
     """
 
-    def __init__(self, strategy: ReplicaEvaluation) -> None:
+    def __init__(self, strategy: ReplicaStrategy) -> None:
         self.strategy = strategy
 
+    @override
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Average what callbacks have swapped in."""
         trainer.callbacks.remove(self)
         self.strategy.after_validation_callbacks()
 
+    @override
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Average what callbacks have left in the module."""
         self.strategy.after_training_callbacks()

@@ -2,35 +2,72 @@
 
 from __future__ import annotations
 
-from torch import Tensor, nn
+from collections.abc import Callable
+
+from torch import nn
 
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.lightning import rank_zero_info
+from lightning_dopt.strategies.base.checks import refuse_unequal_names
+from lightning_dopt.strategies.base.driver import PlanDriver
 
 
 class Changes:
-    """Detects changes of the module on this rank.
+    """Detects changes of the module on this rank since its engine was created, and moves the plan to a new engine.
 
     Args:
         module: The module.
+        reconnect: Replaces the driver's engine by one for the parameters that are trainable now, and calls :meth:`reset`.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, reconnect: Callable[[], None]) -> None:
         self.module = module
-        self._trained = _trainable(module)
-        self._start = digests(self._everything())
+        self._reconnect = reconnect
+        self.reset()
 
-    def _everything(self) -> list[Tensor]:
-        return [*self.module.parameters(), *self.module.buffers()]
+    def reset(self) -> None:
+        """Compare with the present module from now on."""
+        self._trainable = _trainable(self.module)
+        self._hashes = self._present_hashes()
+
+    def _present_hashes(self) -> list[int]:
+        return digests([*self.module.parameters(), *self.module.buffers()])
 
     @property
-    def since_start(self) -> bool:
-        """Whether anything in the module has changed since this object was created."""
-        return self.trained or digests(self._everything()) != self._start
+    def anything_changed(self) -> bool:
+        """Whether a weight or buffer has another value, or other parameters are trainable."""
+        return self.trainable_changed or self._present_hashes() != self._hashes
 
     @property
-    def trained(self) -> bool:
-        """Whether other parameters are trainable than when this object was created."""
-        return _trainable(self.module) != self._trained
+    def trainable_changed(self) -> bool:
+        """Whether other parameters are trainable."""
+        return _trainable(self.module) != self._trainable
+
+    def follow_trainable(self, driver: PlanDriver) -> None:
+        """Continue the plan with the parameters that are trainable now. Collective.
+
+        Raises:
+            ValueError: ranks train different parameters.
+        """
+        trainable = [name for name, p in self.module.named_parameters() if p.requires_grad]
+        refuse_unequal_names(trainable, driver.trainer.world_size)
+        old = driver.engine
+        # This waits for messages in flight, which the new engine would not know.
+        old.run(old.restart())
+        old_ids = {name: id(p) for name, p in old.parameters.items()}
+
+        self._reconnect()
+        engine = driver.engine
+        added = [name for name, p in engine.parameters.items() if old_ids.get(name) != id(p)]
+        engine.load_schedules(old.schedules())
+        engine.run(engine.restart())
+        # Each rank may have initialized new layers with other random numbers.
+        engine.run(engine.average(added))
+
+        change = "some are no longer trained"
+        if added:
+            change = f"{len(added)} parameters are new, such as {added[0]!r}"
+        rank_zero_info(f"step {engine.step}: the plan follows {len(trainable)} parameters from now on; {change}")
 
 
 def _trainable(module: nn.Module) -> list[int]:

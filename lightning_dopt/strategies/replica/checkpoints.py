@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import nullcontext
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -22,7 +22,9 @@ from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.processes.failure import may_spoil_weights
-from lightning_dopt.strategies.replica.agreement import Agreement
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
 
 State = dict[str, Any]
 
@@ -37,7 +39,7 @@ class ReplicaCheckpoints:
         strategy: The strategy; it calls these methods from its hooks with similar names.
     """
 
-    def __init__(self, strategy: Agreement) -> None:
+    def __init__(self, strategy: ReplicaStrategy) -> None:
         self.strategy = strategy
         self.resume = ExactResume()
         self._restored: State | None = None
@@ -125,7 +127,7 @@ class ReplicaCheckpoints:
         if not (done or not s.fitting or s.consensus is None or s.consensus.shown):
             s.look_for_writes()
             if s.driver is not None:
-                s.driver.writes.hold()
+                s.driver.writes.protect()
             s.consensus.show(read_only=True)
             self._showing = True  # until the checkpoint is written
         lends = s.store.accepts_live_views or s.consensus is None or not s.consensus.shown

@@ -2,97 +2,94 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Literal, Protocol
 
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica.agreement import Agreement
-from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.places import Place
 
 
-class ReplicaEvaluation(Agreement):
-    """Swaps the consensus model into the module for validation and checkpoints, and leaves it there after ``fit``."""
+class EvaluatedReplica(Protocol):
+    """The attributes of a strategy that :class:`Evaluation` uses."""
 
-    _checkpoints: ReplicaCheckpoints
+    evaluate: Literal["auto", "consensus", "anchor", "local"]
+    consensus: ConsensusModel | None
+    ledger: Ledger
 
-    def before_validation(self) -> None:
-        """Swap the consensus model in, before any callback of validation."""
-        self._checkpoints.hide()
-        if self.consensus is not None and self.fitting and self.evaluate != "local":
-            self._compare_places(Place.VALIDATION)
-            self.consensus.show()
 
-    def after_validation_callbacks(self) -> None:
-        """Average weights that callbacks have swapped in, so that all ranks measure one model."""
-        if self.consensus is not None and self.fitting:
-            self.consensus.renew()
+class Evaluation:
+    """Swaps the consensus model into the module for the validations of one fit, and leaves it there at the end.
 
-    def on_validation_start(self) -> None:
-        """Keep the random state, and stop the clock of a rank's speed."""
-        super().on_validation_start()
-        if self.pacer is not None:
-            self.pacer.rest()
+    Args:
+        replica: The strategy.
+        driver: Runs the plan.
+        agreement: Checks that all ranks have come, before their weights are averaged.
+        checkpoints: Keeps what checkpoints need after the end of training.
+    """
 
-    def log_distance(self) -> None:
-        """Log the distance between replicas when validation began, and the bytes sent until then."""
-        module = self.lightning_module
-        if self.consensus is None or not self.fitting or module is None:
+    def __init__(
+        self, replica: EvaluatedReplica, driver: PlanDriver, agreement: Agreement, checkpoints: ReplicaCheckpoints
+    ) -> None:
+        self._replica = replica
+        self._driver = driver
+        self._agreement = agreement
+        self._checkpoints = checkpoints
+
+    @property
+    def _consensus(self) -> ConsensusModel:
+        """The consensus model of the present engine. Any agreement may replace both."""
+        assert self._replica.consensus is not None
+        return self._replica.consensus
+
+    def begin_validation(self) -> None:
+        """Swap the consensus model in, unless each rank validates its own weights. Collective."""
+        if self._replica.evaluate != "local":
+            self._agreement.compare_places(Place.VALIDATION)
+            self._consensus.show()
+
+    def log(self) -> None:
+        """Log the distance between replicas when validation began, and the bytes sent until then. Collective."""
+        module = self._driver.module
+        ledger = self._replica.ledger
+        if self._consensus.distance is not None:
+            module.log("consensus/distance", exact(self._consensus.distance), sync_dist=True)
+        module.log("comm/bytes", exact(ledger.bytes), sync_dist=True)
+        module.log("comm/total_bytes", exact(ledger.total), sync_dist=True)
+
+    def end_validation(self) -> None:
+        """Swap the replica's own weights back in, unless a callback has written others."""
+        if not self._consensus.shown:
             return
-        if self.consensus.distance is not None:
-            module.log("consensus/distance", exact(self.consensus.distance), sync_dist=True)
-        module.log("comm/bytes", exact(self.ledger.bytes), sync_dist=True)
-        module.log("comm/total_bytes", exact(self.ledger.total), sync_dist=True)
+        was_written = self._consensus.hide()
+        if was_written:
+            self._driver.writes.write()
+        # The swap itself must not count as a write.
+        self._driver.writes.synced()
 
-    def on_validation_end(self) -> None:
-        """Swap the replica's own weights back in after all callbacks, unless one has written others."""
-        if self.consensus is not None and self.consensus.shown and self.driver is not None:
-            if self.consensus.hide():
-                self._writes.write()
-            self._writes.synced()  # the swap itself is no write
-        super().on_validation_end()
+    def end_training(self, average_optimizers: Callable[[], None]) -> None:
+        """Complete the plan and compute the final model, unless that has happened. Collective.
 
-    def finish_training(self) -> None:
-        """Complete the plan, and leave the consensus model in the module of every rank."""
-        self.end_training()
-        self._trainer.callbacks.append(AfterCallbacks(self))
-
-    def after_training_callbacks(self) -> None:
-        """Average a final model that hooks have replaced on every rank."""
-        if self.consensus is not None and not self.interrupted:
-            self.consensus.unite()
-
-    def on_train_end(self) -> None:
-        """Leave one model on all ranks, also after the module's own hook."""
-        self.after_training_callbacks()
-        super().on_train_end()
-
-    def end_training(self) -> None:
-        """The work of :meth:`finish_training`, which is not called if a finished run is started again."""
-        self._checkpoints.hide()
-        done = self._checkpoints.ended or self.interrupted
-        if self.driver is None or self.consensus is None or done:
+        Args:
+            average_optimizers: Averages the copies of the weights that optimizers keep.
+        """
+        if self._checkpoints.ended:
             return
-        self._compare_places(Place.END)
-        self._checkpoints.end()  # before finish() changes the state from which training can be resumed
-        self.driver.finish(as_it_is=self.consensus.compresses_final_mean)
-        for parameter in self.driver.engine.parameters.values():  # frees memory for the mean
+        self._agreement.compare_places(Place.END)
+        # This comes first, because finish() changes the state from which training can be resumed.
+        self._checkpoints.end()
+        self._driver.finish(as_it_is=self._consensus.compresses_final_mean)
+        # The mean needs the memory of the gradients.
+        for parameter in self._driver.engine.parameters.values():
             parameter.grad = None
-        if self.evaluate != "local":
-            self._unite_optimizers()
-            self.consensus.leave()
-        else:
-            with self.consensus.model():
+        if self._replica.evaluate == "local":
+            # The module keeps its own weights, but main files still get the mean.
+            with self._consensus.model():
                 self._checkpoints.keep_consensus()
-
-    def lightning_module_state_dict(self) -> dict[str, Any]:
-        """The state dict of the consensus model. Collective during ``fit``."""
-        return self._checkpoints.state_dict()
-
-    def own_checkpoint(self) -> dict[str, Any]:
-        """A complete checkpoint of this replica during ``fit``, in main memory, made without communication."""
-        return self._checkpoints.own_checkpoint()
-
-    def _anchor_cuts(self) -> dict[int, list[int]]:
-        """The layouts of the anchors in :meth:`own_checkpoint`."""
-        return self._checkpoints.cuts()
+        else:
+            average_optimizers()
+            self._consensus.leave()

@@ -8,21 +8,17 @@ from typing import Any, Literal
 
 import torch
 from torch.optim import Optimizer
+from typing_extensions import override
 
-from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_int
-from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.comm import Link, ProcessGroupWorld, SyncError
-from lightning_dopt.comm.leave_out import make_leave_out
 from lightning_dopt.comm.link import LinkClock
-from lightning_dopt.comm.links import REST, OnLostPeer, make_links
+from lightning_dopt.comm.links import REST, OnLostPeer
 from lightning_dopt.engine import Engine
-from lightning_dopt.engine.late import check_late
-from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.placement import Offload, check_offload
-from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.lightning import (
     Accelerator,
     CheckpointIO,
@@ -42,7 +38,7 @@ from lightning_dopt.strategies.base.checks import (
     refuse_unequal_ranks,
     warn_of_averages,
 )
-from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.embeddings import with_dense_tables
@@ -50,16 +46,19 @@ from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.start import share_start
-from lightning_dopt.strategies.base.written import OnWrite
-from lightning_dopt.strategies.replica.around_callbacks import BeforeCallbacks, remove_callbacks
+from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
+from lightning_dopt.strategies.replica.agreement import Agreement
+from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.evaluation import ReplicaEvaluation
+from lightning_dopt.strategies.replica.evaluation import Evaluation
+from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
+from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.sync.pace import LocalSteps
 
 
-class ReplicaStrategy(ReplicaEvaluation):
+class ReplicaStrategy(Collectives):
     """Trains one replica per process, and synchronizes them as a plan says.
 
     Automatic and manual optimization, gradient accumulation, clipping, mixed precision, schedulers, compiled modules and
@@ -115,6 +114,29 @@ class ReplicaStrategy(ReplicaEvaluation):
         ValueError: an argument or a plan that cannot work, when the strategy or the Trainer is made.
     """
 
+    consensus_class: type[ConsensusModel] = ConsensusModel
+    _engine_class: type[Engine] = Engine
+    writes = True
+    """Whether this rank takes part in writing checkpoints."""
+    rescued: str | None = None
+    """The file in which this rank has saved its replica after the loss of other machines."""
+
+    # setup() creates these for each fit.
+    consensus: ConsensusModel | None = None
+    pacer: Pacer | None = None
+    _changes: Changes | None = None
+    _agreement: Agreement | None = None
+    _evaluation: Evaluation | None = None
+    _device: torch.device | None = None
+
+    _begun = False
+    """Whether the first step of this fit has started."""
+    _resumed = False
+    """Whether this fit continues from the replicas' files of a checkpoint."""
+    _has_local_steps = False
+    """Whether :meth:`_local_step` can take the steps in which no sync is due."""
+    _in_local_step = False
+
     def __init__(
         self,
         *syncs: Sync | Plan,
@@ -144,11 +166,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         last_round: bool | None = None,
     ) -> None:
         name = type(self).__name__
-        if syncs and plan is not None:
-            raise RefusalError(f"{name}(plan=...): give the syncs either one by one or as a plan, not both")
-        if len(syncs) == 1 and not isinstance(syncs[0], Sync):
-            plan, syncs = syncs[0], ()
-        self.plan = Plan(syncs) if plan is None else as_part(name, "plan", plan, Plan, plans.published())  # type: ignore[arg-type]
+        self.plan: Plan = given_plan(name, syncs, plan)
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
             self.plan = self.plan.with_options(fit_link=False)
@@ -163,13 +181,11 @@ class ReplicaStrategy(ReplicaEvaluation):
         check_pace(name, pace, self.plan)
         self.measure_every = check_int(name, "measure_every", measure_every, 0)
         self.link_step_seconds = check_step_seconds(name, link_step_seconds, link)
-        make_links(0, 1, on_lost_peer, None if leave_out else patience, rest, name)  # these two only check the options
-        make_leave_out(name, leave_out, patience, 1, on_lost_peer)
-        self.patience, self.rest, self.leave_out = patience, rest, leave_out
-        if leave_out and pace is not None:
-            raise RefusalError(
-                f"{name}(leave_out={leave_out}, pace={pace!r}): both let slow ranks skip steps; use one of them"
-            )
+        self.on_lost_peer = on_lost_peer
+        self.patience = patience
+        self.rest = rest
+        self.leave_out = leave_out
+        check_tolerance(self)
         super().__init__(
             accelerator=accelerator,
             parallel_devices=parallel_devices,
@@ -180,53 +196,49 @@ class ReplicaStrategy(ReplicaEvaluation):
             timeout=timeout,
             start_method=start_method,
         )
-        self.on_lost_peer = on_lost_peer
         self.link = link
-        self.consensus: ConsensusModel | None = None
-        self.pacer: Pacer | None = None
-        self._checkpoints = ReplicaCheckpoints(self)
-
-    consensus_class: type[ConsensusModel] = ConsensusModel
-    _engine_class: type[Engine] = Engine
-    writes = True
-    """Whether this rank takes part in writing checkpoints."""
-    rescued: str | None = None
-    """The file in which this rank has saved its replica after the loss of other machines."""
-    _has_local_steps = False
-    """Whether :meth:`_local_step` can take the steps in which no sync is due."""
-    _in_local_step = False
-    _device: torch.device | None = None
+        self._checkpoints: ReplicaCheckpoints = ReplicaCheckpoints(self)
 
     @property
+    @override
     def root_device(self) -> torch.device:
         """The device of this rank. Kept during a fit: ``DDPStrategy`` reads the environment for every batch."""
         return self._device or super().root_device
 
+    @property
+    def fitting(self) -> bool:
+        """Whether this is a fit with an engine."""
+        module = self.lightning_module
+        return self.engine is not None and module is not None and module.trainer.state.fn == TrainerFn.FITTING
+
+    @property
+    def in_step(self) -> bool:
+        """Whether all ranks take the same steps, so that a collective between two steps is possible."""
+        return self.world_size > 1 and not self.tolerant
+
+    @property
+    def _writes(self) -> WrittenWeights:
+        assert self.driver is not None
+        return self.driver.writes
+
     # ------------------------------------------------------------------ start
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
-        if _private.layer_sync(self) is not None:
-            raise RefusalError(
-                "Trainer(sync_batchnorm=True): makes every forward pass communicate; use buffers='average'"
-            )
-        size = self.num_nodes * self.num_processes
-        self.plan.check(size)
-        check_late(self.plan, self.leave_out)
-        check_pace(type(self).__name__, self.pace, self.plan, size)
-        make_leave_out(type(self).__name__, self.leave_out, self.patience, size, self.on_lost_peer)
-        patience = None if self.leave_out else self.patience
-        links = make_links(0, size, self.on_lost_peer, patience, self.rest, type(self).__name__)
-        if links is not None:
-            check_links(self.plan, size, links)
+        check_ranks(self)
 
+    @override
     def _make_groups(self) -> None:
-        if self.world is None or self.world.closed:
-            before, self.world = self.world, self._make_world()
-            if before is not None:
-                self.world.ledger = before.ledger  # of the last fit, until the next one
-            self.world.diagnose = self._diagnose
+        previous = self.world
+        if previous is not None and not previous.closed:
+            return
+        self.world = self._make_world()
+        if previous is not None:
+            # The counts of the last fit stay readable until the next one.
+            self.world.ledger = previous.ledger
+        self.world.diagnose = self._diagnose
 
     def _make_world(self) -> ProcessGroupWorld:
         return ProcessGroupWorld(
@@ -238,58 +250,50 @@ class ReplicaStrategy(ReplicaEvaluation):
             leave_out=self.leave_out,
         )
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Create the engine, once the module, its optimizers and the precision plugin are ready."""
         super().setup(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
             return
-        module, world = self.lightning_module, self.world
+        module = self.lightning_module
         assert module is not None
-        assert world is not None
+        assert self.world is not None
         self._device = super().root_device
-        world.ledger = self._new_ledger()
-        world.clock = LinkClock(self.link) if self.link is not None else None
+        self.world.ledger = self._new_ledger()
+        self.world.clock = LinkClock(self.link) if self.link is not None else None
         with self._name_failed_rank("comparison of options"):
             refuse_unequal_ranks(self._options(), module)
-        self._resumed = self._checkpoints.restored  # before begin(), which uses the state up
+
+        self._resumed = self._checkpoints.restored
         if not self.restore_checkpoint_after_setup:
-            _private.release_loaded_weights(trainer)  # before anchors and memories are created
+            # The loaded weights are freed before the engine allocates anchors and memories.
+            _private.release_loaded_weights(trainer)
         self.plan = with_dense_tables(self.plan, module, self._checkpoints.restored_plan)
-        if not self._resumed:
-            self._share_start(module)
-        else:
+        if self._resumed:
             release_freed_memory()
+        else:
+            self._share_start(module)
+
         self._connect()
         assert self.driver is not None
-        assert self.engine is not None
+        assert self._changes is not None
         self._begun = False
         if self.pace is not None:
             check_trainer(self.pace, module, trainer)
-            self.pacer = Pacer(self.pace, self.engine)
+            self.pacer = Pacer(self.pace, self.driver.engine)
         if self.leave_out:
             check_late_steps(self.leave_out, module, trainer)
+        # This may restore the plan that the run began with, so the check comes after it.
         self._checkpoints.begin()
-        self.driver.check()  # after begin(), which may restore the plan that the run began with
-        early = self._exchange_now if self.in_step and self.engine.together else None
-        late = self.plan.overlaps or self.leave_out > 0
-        self._signal = StopSignal(trainer, self._syncs_next, self._exchange, late, early, self._trains_alone)
-        self._stop_between_rounds()
-        trainer.callbacks.insert(0, BeforeCallbacks(self, not self.driver.idle))
+        self.driver.check()
+
+        self._agreement = Agreement(self, self.driver, self._flags, self._changes, self._watch)
+        self._evaluation = Evaluation(self, self.driver, self._agreement, self._checkpoints)
+        self._handle_signals(self._agreement)
+        trainer.callbacks.insert(0, BeforeCallbacks(self, gradients=not self.driver.idle))
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, trainer.callbacks)
-
-    def _stop_between_rounds(self) -> None:
-        """Let ranks answer a signal without the two rounds that a plan with overlap would need for that. Collective."""
-        assert self.engine is not None
-        assert self._signal is not None
-        if self.plan.overlaps and self.in_step and self.engine.together and self._watch is not None:
-            with self._name_failed_rank("comparison of options"):
-                self._signal.agree_through_store(self._watch, lambda: self._step)
-
-    def on_train_start(self) -> None:
-        """Also note the step with which this fit begins."""
-        self._checkpoints.first_step, self.rescued = self._trainer.global_step, None
-        super().on_train_start()
 
     def _options(self) -> str:
         """The options that must be equal on all ranks, as text."""
@@ -298,27 +302,30 @@ class ReplicaStrategy(ReplicaEvaluation):
             "evaluate": self.evaluate,
             "clock": self.clock_index,
             "pace": self.pace,
+            "leave_out": self.leave_out,
         }
-        options |= {"leave_out": self.leave_out}
         return ", ".join([repr(self.plan), *(f"{name}={value!r}" for name, value in options.items())])
 
     def _connect(self) -> None:
+        """Create the engine, and what depends on it, for the parameters that are trainable now."""
         module = self.lightning_module
         assert module is not None
         if self.driver is None:
             self.driver = PlanDriver(
                 self._trainer, self._make_engine, self.clock_index, self.link_step_seconds, on_write=self._on_write
             )
+            self._changes = Changes(module, self._connect)
         else:
+            assert self._changes is not None
             self.driver.reconnect()
+            self._changes.reset()
         self.engine = self.driver.engine
         self.consensus = self.consensus_class(self.engine, module)
         self.consensus.evaluate = self.evaluate
         self.consensus.is_last_step = self._is_last_step
         self.consensus.is_stopping = self._is_stopping
-        self._changes = Changes(module)
-        measures = self.pace is not None or self.measure_every > 0
-        self._has_local_steps = self.driver.idle and not (measures or self.driver.index.several)
+        measures_steps = self.pace is not None or self.measure_every > 0
+        self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
             self.pacer.engine = self.engine
 
@@ -326,9 +333,6 @@ class ReplicaStrategy(ReplicaEvaluation):
         """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
         trainer = self._trainer
         return 0 < trainer.max_steps <= trainer.global_step or TrainerLoop(trainer).in_last_batch
-
-    def _is_stopping(self) -> bool:
-        return self._signal is not None and (self._signal.agreed or self._signal.saving)
 
     @property
     def _on_write(self) -> OnWrite:
@@ -344,11 +348,49 @@ class ReplicaStrategy(ReplicaEvaluation):
         )
 
     def _share_start(self, module: LightningModule) -> None:
+        """Broadcast the weights that training starts from. Collective."""
         with self._name_failed_rank("broadcast of the start"):
             share_start(module)
 
+    @override
+    def on_train_start(self) -> None:
+        """Also note the step with which this fit begins."""
+        self._checkpoints.first_step = self._trainer.global_step
+        self.rescued = None
+        super().on_train_start()
+
+    @override
+    def _start_training(self) -> None:
+        """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded."""
+        if self.engine is not None:
+            self.engine.flat.reclaim()
+            self.engine.flat.hand_back()
+        conform_states(self.optimizers)
+
+    def _begin_training(self) -> None:
+        """Before the first forward pass, follow changes by hooks since :meth:`setup`: loaded weights, frozen or new layers."""
+        assert self.driver is not None
+        assert self._changes is not None
+        self._begun = True
+        if not self._on_any_rank(self._changes.anything_changed):
+            return
+        if not self._resumed:
+            # A new run has no state to lose, so it simply starts from the changed module.
+            self._share_start(self.driver.module)
+            self._connect()
+        elif self._on_any_rank(self._changes.trainable_changed):
+            self._changes.follow_trainable(self.driver)
+        else:
+            self.driver.writes.restart()
+
+    def _on_any_rank(self, value: bool) -> bool:
+        if self.world_size == 1:
+            return value
+        return self.reduce_boolean_decision(value, all=False)
+
     # ------------------------------------------------------------------ the step
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the syncs that come before the forward pass, then the module's training step."""
         assert self.driver is not None
@@ -356,11 +398,13 @@ class ReplicaStrategy(ReplicaEvaluation):
             self.pacer.begin()
             if not self.pacer.takes_part:
                 return skipped_loss(self.root_device)
+        # A state dict that was taken but never saved has left the consensus model in the module.
         self._checkpoints.hide()
         if not self._begun:
             self._begin_training()
         assert self.consensus is not None
-        self.consensus.known.forget()  # the step makes the kept mean useless; this frees it
+        # The step makes the cached mean stale, so its memory is freed now.
+        self.consensus.known.forget()
         if self._in_local_step:
             self.driver.writes.before_forward()
             return super().training_step(*args, **kwargs)
@@ -369,6 +413,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         self.driver.before_step()
         return super().training_step(*args, **kwargs)
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer: gradients are synchronized at the end of the closure, parameters after the update."""
         if not self._begun:
@@ -379,12 +424,14 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self._has_local_steps and engine.can_skip_step_hooks:
             return self._local_step(driver, optimizer, closure, model or driver.module, kwargs)
         if self.pacer is not None and not self.pacer.takes_part:
-            closure()  # for Lightning, which insists on it; training_step returns at once
+            # A slow rank skips this step. Lightning insists on the closure, in which training_step returns at once.
+            closure()
             engine.skip(1)
             engine.run(self.pacer.agree())
             self._measure(driver)
             return None
         if engine.is_late and not any(engine.gradients):
+            # A late rank computes nothing, but still runs the syncs of its parameters.
             closure()
             driver.writes.compare()
             self._sync_parameters(driver)
@@ -444,15 +491,135 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.driver is not None and self.consensus is not None:
             self.driver.meter.log_if_due(self.driver.engine, self.consensus.distance)
 
+    # ------------------------------------------------------------------ agreement between steps
+
+    def _handle_signals(self, agreement: Agreement) -> None:
+        """Install the signal handlers, and the call before each batch in which ranks agree. Collective."""
+        exchange = agreement.before_step if self.in_step else self._broadcast_stop
+        self._signal = StopSignal(self._trainer, agreement.is_due, exchange, late=False, alone=self._trains_alone)
+        agreement.signal = self._signal
+        self._fit_signals_to_plan()
+
+    def _fit_signals_to_plan(self) -> None:
+        """Choose how ranks answer a signal if the next sync of the present plan is far away. Collective."""
+        assert self.engine is not None
+        assert self._agreement is not None
+        assert self._signal is not None
+        self._signal.late = self.plan.overlaps or self.leave_out > 0
+        self._signal.exchange_now = None
+        if not (self.in_step and self.engine.together):
+            return
+        if not self._signal.late:
+            self._signal.exchange_now = self._agreement.between_syncs
+        elif self.plan.overlaps and self._watch is not None:
+            # With overlap, the usual agreement would take two rounds.
+            with self._name_failed_rank("comparison of options"):
+                self._signal.agree_through_store(self._watch, lambda: self._step)
+
+    def _trains_alone(self) -> bool:
+        """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
+        return False
+
+    def _is_stopping(self) -> bool:
+        return self._signal is not None and (self._signal.agreed or self._signal.saving)
+
+    @property
+    @override
+    def _stopped_together(self) -> bool:
+        return super()._stopped_together and self.in_step
+
+    def look_for_writes(self) -> None:
+        """Look for weights that the user's code has written, unless the module holds the consensus model."""
+        if self.driver is not None and self.consensus is not None and not self.consensus.shown:
+            self.driver.writes.compare()
+
+    def after_epoch(self) -> None:
+        """Check that all ranks have come to the end of the epoch."""
+        syncs_while_training = any(not sync.when.at_end for sync in self.plan)
+        if self._agreement is not None and syncs_while_training:
+            self._agreement.compare_places(Place.EPOCH)
+
+    # ------------------------------------------------------------------ validation and checkpoints
+
+    def before_validation(self) -> None:
+        """Swap the consensus model in, before any callback of validation."""
+        self._checkpoints.hide()
+        if self._evaluation is not None and self.fitting:
+            self._evaluation.begin_validation()
+
+    @override
+    def on_validation_start(self) -> None:
+        """Keep the random state, and stop the clock of a rank's speed."""
+        super().on_validation_start()
+        if self.pacer is not None:
+            self.pacer.rest()
+
+    def after_validation_callbacks(self) -> None:
+        """Average weights that callbacks have swapped in, so that all ranks measure one model."""
+        if self.consensus is not None and self.fitting:
+            self.consensus.renew()
+
+    def log_distance(self) -> None:
+        """Log the distance between replicas when validation began, and the bytes sent until then."""
+        if self._evaluation is not None and self.fitting:
+            self._evaluation.log()
+
+    @override
+    def on_validation_end(self) -> None:
+        """Swap the replica's own weights back in, after all callbacks."""
+        if self._evaluation is not None:
+            self._evaluation.end_validation()
+        super().on_validation_end()
+
+    @override
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """The state dict of the consensus model. Collective during ``fit``."""
+        return self._checkpoints.state_dict()
+
+    def own_checkpoint(self) -> dict[str, Any]:
+        """A complete checkpoint of this replica during ``fit``, in main memory, made without communication."""
+        return self._checkpoints.own_checkpoint()
+
+    def _anchor_cuts(self) -> dict[int, list[int]]:
+        """The layouts of the anchors in :meth:`own_checkpoint`."""
+        return self._checkpoints.cuts()
+
     # ------------------------------------------------------------------ failure and end
 
+    @override
+    def finish_training(self) -> None:
+        """Complete the plan, and leave the consensus model in the module of every rank."""
+        self.end_training()
+        self._trainer.callbacks.append(AfterCallbacks(self))
+
+    def end_training(self) -> None:
+        """Do the work of :meth:`finish_training`. If a finished run is started again, only :meth:`teardown` calls this."""
+        self._checkpoints.hide()
+        if self._evaluation is not None and not self.interrupted:
+            self._evaluation.end_training(self._unite_optimizers)
+
+    def after_training_callbacks(self) -> None:
+        """Average a final model that hooks have replaced on every rank."""
+        if self.consensus is not None and not self.interrupted:
+            self.consensus.unite()
+
+    @override
+    def on_train_end(self) -> None:
+        """Leave one model on all ranks, also after the module's own hook."""
+        self.after_training_callbacks()
+        super().on_train_end()
+
+    @override
     def on_exception(self, exception: BaseException) -> None:
         """If the other machines are lost, also save this replica next to the last checkpoint."""
         super().on_exception(exception)
-        if isinstance(exception, SyncError) and self.num_nodes > 1 and self._watch is not None and not self.steps_alone:
+        has_lost_machine = isinstance(exception, SyncError) and self.num_nodes > 1
+        if has_lost_machine and self._watch is not None and not self.steps_alone:
+            # Otherwise the watch could end this process in the middle of the save.
             with patched(self._watch, saving=True):
                 self.rescued = self._checkpoints.rescue()
 
+    @override
     def teardown(self) -> None:
         """Release what belongs to this fit. Waits for other ranks only if there was nothing to train."""
         if self.fitting and self._trainer.state.status == TrainerStatus.RUNNING:
@@ -464,6 +631,7 @@ class ReplicaStrategy(ReplicaEvaluation):
         if self.consensus is not None:
             self.consensus.hide()
             self.consensus.known.forget()
+        self._agreement = self._evaluation = None
         driver, self.driver = self.driver, None
         if driver is not None:
             driver.close()
@@ -473,8 +641,9 @@ class ReplicaStrategy(ReplicaEvaluation):
             self.world.close()  # a process may see hundreds of fits
         super().teardown()
 
+    @override
     def __getstate__(self) -> dict[str, Any]:
         """The state without objects that cannot be pickled, for launchers that start new interpreters."""
         state = super().__getstate__()
-        state.update(_signal=None, driver=None)
+        state.update(_signal=None, driver=None, _agreement=None, _evaluation=None)
         return state

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_int
@@ -74,6 +75,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         super().__init__(plan=_plan(name, between, size), **options)
         self._split: SequenceSplit | None = None
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse a number of ranks that groups do not divide. Called when the Trainer is made."""
         ranks = self.num_nodes * self.num_processes
@@ -82,13 +84,16 @@ class SequenceParallelStrategy(ReplicaStrategy):
         super().set_world_ranks()
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """The ranks of a group read the same batches."""
         return {"num_replicas": self.num_nodes * self.num_processes // self.size, "rank": self.global_rank // self.size}
 
+    @override
     def _options(self) -> str:
         return f"{super()._options()}, size={self.size}, codec={self.codec!r}, blocks={self.blocks!r}"
 
+    @override
     def _connect(self) -> None:
         module = self.lightning_module
         assert module is not None
@@ -99,6 +104,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         self._split = SequenceSplit(module, group, self.codec, self.blocks)
         super()._connect()
 
+    @override
     def on_train_start(self) -> None:
         """Give the ranks of a group one random state, from which their loaders draw."""
         super().on_train_start()
@@ -116,6 +122,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         with self._name_failed_rank("comparison of batches"):
             agree_on_inputs(batch, group, device, "sequence", type(self).__name__, "sequences")
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step with split blocks."""
         if not self._begun:
@@ -125,12 +132,14 @@ class SequenceParallelStrategy(ReplicaStrategy):
         with self._split.active():
             return super().training_step(*args, **kwargs)
 
+    @override
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
         """Run the backward pass, in which activation checkpointing repeats split blocks."""
         assert self._split is not None
         with self._split.backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
+    @override
     def teardown(self) -> None:
         """Release what belongs to this fit."""
         self._split = None

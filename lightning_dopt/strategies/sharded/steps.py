@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm import outside
@@ -74,12 +75,14 @@ class ShardedSteps(WholeModel):
             if not self._units.settle(self._loads.forget()):
                 raise RefusalError(UNEQUAL_CHANGES.format("the model"))
 
+    @override
     def on_train_start(self) -> None:
         """Give ranks that split one replica by tensor one random state, from which their loaders draw."""
         super().on_train_start()
         if self._tensor is not None:
             self._tensor.agree()
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run syncs between nodes that come before the forward pass, then the module's training step."""
         if self.driver is not None:
@@ -94,6 +97,7 @@ class ShardedSteps(WholeModel):
         ):
             return super().training_step(*args, **kwargs)
 
+    @override
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         """Run the backward pass; the hooks after it see all gradients.
 
@@ -134,16 +138,19 @@ class ShardedSteps(WholeModel):
         if self._units is not None:
             self._units.finish(last)
 
+    @override
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step."""
         with self._agreed_step(args):
             return super().validation_step(*args, **kwargs)
 
+    @override
     def test_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step."""
         with self._agreed_step(args):
             return super().test_step(*args, **kwargs)
 
+    @override
     def predict_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step."""
         with self._agreed_step(args):
@@ -156,21 +163,25 @@ class ShardedSteps(WholeModel):
         if self._units is not None and group in (None, torch.distributed.group.WORLD):
             self._units.settle()
 
+    @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over all ranks, by default to the mean."""
         self._settle(group)
         return super().reduce(tensor, group, reduce_op)
 
+    @override
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         """Stack the tensors of all ranks."""
         self._settle(group)
         return super().all_gather(tensor, group, sync_grads)
 
+    @override
     def broadcast(self, obj: T, src: int = 0) -> T:
         """Send plain data of rank ``src`` to all ranks."""
         self._settle()
         return super().broadcast(obj, src)
 
+    @override
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks."""
         self._settle()
@@ -191,6 +202,7 @@ class ShardedSteps(WholeModel):
             with self._name_failed_rank("buffers of the module"):
                 share(buffers, self.root_device)
 
+    @override
     def on_validation_start(self) -> None:
         """Validate the mean of all nodes, with the buffers of rank 0."""
         super().on_validation_start()
@@ -199,17 +211,20 @@ class ShardedSteps(WholeModel):
         if self._nodes is not None:
             self._nodes.show()
 
+    @override
     def on_validation_end(self) -> None:
         """Continue with the weights of each node."""
         if self._nodes is not None:
             self._nodes.hide()
         super().on_validation_end()
 
+    @override
     def on_test_start(self) -> None:
         """Test the weights of rank 0."""
         super().on_test_start()
         self._follow_hooks()
 
+    @override
     def on_predict_start(self) -> None:
         """Predict with the weights of rank 0."""
         super().on_predict_start()
@@ -217,10 +232,12 @@ class ShardedSteps(WholeModel):
 
     # ------------------------------------------------------------------ the whole model
 
+    @override
     def _is_spread(self) -> bool:
         module = self.lightning_module
         return module is not None and (bool(shard_modules(module)) or TensorSplit.of(module) is not None)
 
+    @override
     def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
         module = self.lightning_module
         assert module is not None
@@ -238,12 +255,14 @@ class ShardedSteps(WholeModel):
         return values
 
     @contextmanager
+    @override
     def _ordinary_module(self) -> Iterator[None]:
         assert self.lightning_module is not None
         split = TensorSplit.of(self.lightning_module)
         with nullcontext() if split is None else split.ordinary(), without_sharding(self.lightning_module, __package__):
             yield
 
+    @override
     def _take_values(self, values: Mapping[str, Tensor]) -> None:
         assert self.lightning_module is not None
         take_values(self.lightning_module, values, sharded_parameters(self.lightning_module))

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import torch
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
@@ -33,6 +34,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
+from lightning_dopt.processes.devices import unbind_gloo_from_device
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.meter import log_ledger
@@ -200,6 +202,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     # ------------------------------------------------------------------ start
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
@@ -231,12 +234,20 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self._nodes.check(node_size, size, self.precision_plugin)
 
     @contextmanager
+    @override
     def model_sharded_context(self) -> Iterator[None]:
         """Within the block, in which ``configure_model`` runs, ``fully_shard`` starts from the weights of rank 0."""
         self._hooks.keep(self._trainer.lightning_module)
         with super().model_sharded_context(), start.sharing_weights(self.root_device):
             yield
 
+    @override
+    def _setup_distributed(self) -> None:
+        """Create the default group, from which Lightning then makes its mesh."""
+        super()._setup_distributed()
+        unbind_gloo_from_device()
+
+    @override
     def setup(self, trainer: Any) -> None:
         """Shard the module if it has not done so, create its optimizers, and install the codecs.
 
@@ -329,9 +340,11 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self.experts = ExpertSplit(module, world, self._units, lambda: self.steps, *options)
 
     @property
+    @override
     def _step(self) -> int:
         return self.steps
 
+    @override
     def setup_environment(self) -> None:
         """Create the process groups."""
         super().setup_environment()
@@ -341,11 +354,13 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self._device_mesh = self.lightning_module._device_mesh = self._nodes.mesh(self.root_device)
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Give each rank other samples, or each group that is split by tensor."""
         size = 1 if self._tensor is None else self._tensor.size
         return {"num_replicas": self.world_size // size, "rank": self.global_rank // size}
 
+    @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks. If the connection to a rank is lost, print which one."""
         guards.explain(exception)
@@ -360,6 +375,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     # ------------------------------------------------------------------ the step
 
+    @override
     def _start_training(self) -> None:
         """Start from the weights that were created or loaded."""
         self._follow_hooks()
@@ -368,6 +384,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self._nodes.begin(self.driver)
         self._checkpoints.begin()
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, with messages between nodes before and after; the next forward draws new random numbers."""
         assert self._counter is not None
@@ -389,6 +406,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             log_ledger(self.lightning_module, self.ledger, self.steps)
         return out
 
+    @override
     def finish_training(self) -> None:
         """Leave the mean of all nodes in the module, with the buffers of rank 0."""
         if self._tensor is not None:
@@ -399,6 +417,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self._agree_on_writes()
             self._nodes.end(self.driver, self._unite_optimizers)
 
+    @override
     def teardown(self) -> None:
         """Release what belongs to this fit."""
         failed = self.interrupted
@@ -416,6 +435,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     # ------------------------------------------------------------------ checkpoints
 
+    @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; the mean of all nodes if they differ, and nothing in a failed run."""
         self._refuse_within_whole_model()
@@ -427,6 +447,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             # Views would show the node's own weights after the block.
             return {key: _cloned(value) for key, value in state.items()} if swapped else state
 
+    @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """See ``ModelParallelStrategy``; nothing in a failed run."""
         if self.interrupted:
@@ -440,6 +461,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             if hasattr(value, "to_local"):
                 outside.count(start.gathered_bytes(value))
 
+    @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:  # type: ignore[override]
         """See ``ModelParallelStrategy``; also restores the number of steps and bytes, and this rank's own state."""
         self._checkpoints.weights_only = weights_only
@@ -449,6 +471,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             self._counter.step = self.steps
         return checkpoint
 
+    @override
     def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
         """Load the weights as ``on_load_checkpoint`` has left them."""
         self._checkpoints.load_weights(checkpoint["state_dict"], strict)

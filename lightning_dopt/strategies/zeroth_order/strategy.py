@@ -11,6 +11,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt.comm import ProcessGroupWorld
@@ -139,6 +140,7 @@ class ZerothOrderStrategy(HasUpdates):
 
     # ------------------------------------------------------------------ start
 
+    @override
     def set_world_ranks(self) -> None:
         """Refuse options of the Trainer that need gradients or let ranks differ. Called when the Trainer is made."""
         super().set_world_ranks()
@@ -151,16 +153,19 @@ class ZerothOrderStrategy(HasUpdates):
             raise RefusalError("Trainer(sync_batchnorm=True): BatchNorm uses its running statistics; leave it out")
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """With ``parallel_passes``, two ranks read the same batches."""
         readers = 2 if self.parallel_passes else 1
         return {"num_replicas": self.num_nodes * self.num_processes // readers, "rank": self.global_rank // readers}
 
+    @override
     def _make_groups(self) -> None:
         if self.world is None or self.world.closed:
             self.world = ProcessGroupWorld(timeout=self.timeout, backend="gloo")  # slopes are numbers of the host
             self.world.diagnose = self._diagnose
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Create the optimizer, and compare the options of all ranks.
 
@@ -205,6 +210,7 @@ class ZerothOrderStrategy(HasUpdates):
         with self._name_failed_rank("comparison of weights"):
             share_start(module)
 
+    @override
     def _start_training(self) -> None:
         """Begin with equal weights on all ranks, and restore the state of the steps."""
         module = self.lightning_module
@@ -221,6 +227,7 @@ class ZerothOrderStrategy(HasUpdates):
             self._checkpoints.ledger = None
         self._follow(module)
 
+    @override
     def on_train_start(self) -> None:
         """Give both ranks of a pair the same random state, once a resumed run has restored it."""
         super().on_train_start()
@@ -257,6 +264,7 @@ class ZerothOrderStrategy(HasUpdates):
 
     # ------------------------------------------------------------------ the step
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Measure the loss on both sides of the weights along each direction. Returns the output of the first pass."""
         module, step = self.lightning_module, super().training_step
@@ -273,10 +281,12 @@ class ZerothOrderStrategy(HasUpdates):
             warnings.warn("the loss of a batch is NaN, as when it has no labels; its slope counts as 0", stacklevel=1)
         return passes.first
 
+    @override
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
         """Do nothing: there are no gradients."""
         return closure_loss
 
+    @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Run the passes of the last batch, exchange a byte for each direction, and move the weights."""
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
@@ -293,6 +303,7 @@ class ZerothOrderStrategy(HasUpdates):
         return out
 
     @property
+    @override
     def _step(self) -> int:
         return len(self.updates)
 
@@ -303,6 +314,7 @@ class ZerothOrderStrategy(HasUpdates):
 
     # ------------------------------------------------------------------ checkpoints and end
 
+    @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         """Load the weights, or compute them from those of the start if the checkpoint has only the log."""
         if KEY in checkpoint and not checkpoint["state_dict"]:
@@ -311,11 +323,13 @@ class ZerothOrderStrategy(HasUpdates):
         else:
             super().load_model_state_dict(checkpoint, strict)
 
+    @override
     def finish_training(self) -> None:
         """Keep the random state for checkpoints that are saved later."""
         if not self.interrupted:
             self._checkpoints.resume.on_train_end(self._trainer)
 
+    @override
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
         if self.world is not None and not self.interrupted:
