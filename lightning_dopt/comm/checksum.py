@@ -82,11 +82,13 @@ def _is_on_host(data: Tensor) -> bool:
 def _host_digest(data: Tensor, stamp: int) -> int:
     """:func:`digest` by NumPy, where a small tensor takes a third of the time."""
     length = data.numel()
-    total, whole = key(stamp, length), length // 8 * 8
+    total = key(stamp, length)
+    whole = length // 8 * 8
     # Tensor.numpy() would forbid resizing the storage for good, which is how FSDP frees weights.
     octets = np.from_dlpack(data.contiguous()) if length else np.empty(0, np.uint8)
     words = octets[:whole].view(np.uint64)
-    within, tiles = _host_multipliers(0, _TILE), _host_multipliers(1, _room(len(words)))
+    within = _host_multipliers(0, _TILE)
+    tiles = _host_multipliers(1, _room(len(words)))
     scratch = np.empty(min(_TILE, len(words)), np.uint64)
     for tile, first in enumerate(range(0, len(words), _TILE)):
         part = words[first : first + _TILE]
@@ -101,12 +103,15 @@ def _host_digest(data: Tensor, stamp: int) -> int:
 
 def _words(data: Tensor) -> Tensor:
     aligned = data.is_contiguous() and data.storage_offset() % 8 == 0  # else view() refuses int64
-    return (data if aligned else data.clone(memory_format=torch.contiguous_format)).view(torch.int64)
+    if not aligned:
+        data = data.clone(memory_format=torch.contiguous_format)
+    return data.view(torch.int64)
 
 
 def _sum(words: Tensor, device: torch.device) -> Tensor:
     """Return ``sum_i m_i f(w_i)``. ``m_i`` is an odd number for the position within a tile times one for the tile."""
-    within, tiles = _multipliers(0, _TILE, device), _multipliers(1, _room(len(words)), device)
+    within = _multipliers(0, _TILE, device)
+    tiles = _multipliers(1, _room(len(words)), device)
     sums = []
     for part in torch.split(words, _TILES * _TILE):
         filled = torch.nn.functional.pad(_mixed(part), (0, -part.numel() % _TILE))

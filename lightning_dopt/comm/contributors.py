@@ -33,7 +33,9 @@ def default_store() -> Any | None:
         from torch.distributed.distributed_c10d import _get_default_store
     except ImportError:
         return None
-    return _get_default_store() if dist.is_initialized() else None
+    if dist.is_initialized():
+        return _get_default_store()
+    return None
 
 
 class Contributors:
@@ -51,9 +53,12 @@ class Contributors:
     """
 
     def __init__(self, name: str, rank: int, size: int, timing: LeaveOut, timeout: timedelta) -> None:
-        self.rank, self.size, self.timing = rank, size, timing
+        self.rank = rank
+        self.size = size
+        self.timing = timing
         self.rounds = 0
-        self._name, self._store = name, _own_connection(timeout)
+        self._name = name
+        self._store = _own_connection(timeout)
         self._written: deque[list[str]] = deque()
         self._absent = 0
 
@@ -63,14 +68,16 @@ class Contributors:
         Raises:
             RuntimeError: the store has not answered in time.
         """
-        number, self.rounds = self.rounds, self.rounds + 1
+        number = self.rounds
+        self.rounds = self.rounds + 1
         if self.timing.began is None:  # the same on all ranks
             self.timing.end_round(time.monotonic(), 0.0, True)
             return list(range(self.size))
         key = f"{self._name}/{number}"
         # One atomic add both counts this rank and tells it its place.
         come = self._store.add(f"{key}/come", 1 + _BACK * self.timing.absent + _ASKS * self.timing.asks)
-        ended, place = come >= _ENDED, come % _BACK
+        ended = come >= _ENDED
+        place = come % _BACK
         if not ended and place == self.size:
             self._end(key, come)
         elif not ended and place == self.size - self.timing.ranks:
@@ -80,10 +87,17 @@ class Contributors:
         self.timing.end_round(time.monotonic(), 1e-6 * micros, not ended)
         self.timing.asked = asking > 0
         self._absent = self.size - count
-        ranks = self._names(key, None if ended else place, count) if self._absent else list(range(self.size))
+        if not self._absent:
+            ranks = list(range(self.size))
+        elif ended:
+            ranks = self._names(key, None, count)
+        else:
+            ranks = self._names(key, place, count)
         if self.rank == 0:
-            names = [f"{key}/{k + 1}" for k in range(count)] if self._absent else []
-            self._delete_old([f"{key}/come", f"{key}/ended", *names])
+            written = [f"{key}/come", f"{key}/ended"]
+            if self._absent:
+                written += [f"{key}/{k + 1}" for k in range(count)]
+            self._delete_old(written)
         return ranks
 
     def _wait_for_missing(self, key: str, known: bool) -> None:
@@ -110,8 +124,9 @@ class Contributors:
         if place is not None:
             self._store.set(f"{key}/{place}", str(self.rank))
         keys = [f"{key}/{k}" for k in range(1, count + 1)]
-        names = self._store.multi_get(keys) if self._store.has_extended_api() else map(self._store.get, keys)
-        return sorted(map(int, names))
+        if self._store.has_extended_api():
+            return sorted(int(name) for name in self._store.multi_get(keys))
+        return sorted(int(self._store.get(each)) for each in keys)
 
     def _delete_old(self, written: list[str]) -> None:
         """Delete the keys of old rounds. No rank needs them, since none is more than :data:`AHEAD` rounds behind."""
@@ -181,8 +196,11 @@ class PartialReduce:
     def __init__(
         self, world: PointToPoint, tensor: Tensor, fold: Callable[[Tensor, Tensor], Any], unclaimed: Unclaimed
     ) -> None:
-        self.world, self.fold, self.unclaimed = world, fold, unclaimed
-        self.ranks, self.tag = list(world.present), world.next_tag()
+        self.world = world
+        self.fold = fold
+        self.unclaimed = unclaimed
+        self.ranks = list(world.present)
+        self.tag = world.next_tag()
         flat = tensor.view(-1)
         self.parts = {j: flat[first:last] for j, (first, last) in parts(tensor, self.ranks).items()}
         self.own = self.parts.get(world.rank)

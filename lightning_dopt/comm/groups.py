@@ -19,7 +19,9 @@ _UNUSED_TAG = 2**30
 def device_of(group: dist.ProcessGroup | None = None) -> torch.device:
     """Return the device on which a group takes messages: the host if it can, otherwise this process's current device."""
     kinds = [entry.partition(":")[0] for entry in dist.get_backend_config(group).split(",")]
-    return torch.device("cpu" if "cpu" in kinds else kinds[0])
+    if "cpu" in kinds:
+        return torch.device("cpu")
+    return torch.device(kinds[0])
 
 
 def device_backend(group: dist.ProcessGroup | None = None) -> str | None:
@@ -100,7 +102,8 @@ def complete(work: Any, timeout: timedelta) -> None:
     Raises:
         DistBackendError: the operation is not complete within the :func:`patience` of ``timeout``.
     """
-    start, limit = time.monotonic(), patience(timeout)
+    start = time.monotonic()
+    limit = patience(timeout)
     while not work.is_completed():
         waited = time.monotonic() - start
         if waited > limit:

@@ -26,7 +26,9 @@ def resolve(name: str) -> str | None:
     except (OSError, UnicodeError):
         return None
     address = str(found[0][4][0])
-    return None if is_loopback(address) else address
+    if is_loopback(address):
+        return None
+    return address
 
 
 def is_loopback(address: str) -> bool:
@@ -59,7 +61,8 @@ def choose_from_environment() -> None:
     ``TrainingArguments`` of transformers, ``Accelerator``, and Lightning's own strategies.
     """
     main = os.environ.get("MASTER_ADDR")
-    size, local_size = os.environ.get("WORLD_SIZE", "1"), os.environ.get("LOCAL_WORLD_SIZE")
+    size = os.environ.get("WORLD_SIZE", "1")
+    local_size = os.environ.get("LOCAL_WORLD_SIZE")
     counted = local_size is not None
     if not main or size == local_size:
         return
@@ -104,7 +107,8 @@ def _default_interface() -> str | None:
     routes = [row for row in _table("route")[1:] if row[0] != "lo"]
     if not routes:
         return None
-    metric, mask = 6, 7
+    metric = 6
+    mask = 7
     return min(routes, key=lambda row: (int(row[mask], 16).bit_count(), int(row[metric])))[0]
 
 

@@ -36,7 +36,8 @@ class LeaveOut:
     """
 
     def __init__(self, ranks: int, patience: float | None = None) -> None:
-        self.ranks, self.patience = ranks, patience
+        self.ranks = ranks
+        self.patience = patience
         self.missed = 0
         """Number of rounds that have ended without this rank."""
         self.began: float | None = None
@@ -56,7 +57,9 @@ class LeaveOut:
         taken = now - self.began
         if self.seconds:  # validation is no part of a round, though it may come between two
             taken = min(taken, 2 * self.seconds)
-        return now + (SLACK * taken if self.patience is None else self.patience)
+        if self.patience is None:
+            return now + SLACK * taken
+        return now + self.patience
 
     def end_round(self, now: float, seconds: float, contributes: bool) -> None:
         """Record that a round of ``seconds`` has ended, with or without this rank."""
@@ -74,14 +77,20 @@ class LeaveOut:
 
     def state_dict(self, now: float) -> dict[str, float | None]:
         """Return the timing relative to ``now``."""
-        since = None if self.began is None else now - self.began  # the next process has another clock
+        # A duration is saved, since the next process has another clock.
+        since = None
+        if self.began is not None:
+            since = now - self.began
         return {"missed": self.missed, "since": since, "seconds": self.seconds, "absent": self.absent}
 
     def load_state_dict(self, state: dict[str, float | None], now: float) -> None:
         """Continue from a state that was saved at the time that is ``now`` on the present clock."""
-        self.missed, self.seconds = int(state["missed"] or 0), float(state["seconds"] or 0.0)
+        self.missed = int(state["missed"] or 0)
+        self.seconds = float(state["seconds"] or 0.0)
         self.absent = bool(state["absent"])
-        self.began = None if state["since"] is None else now - state["since"]
+        self.began = None
+        if state["since"] is not None:
+            self.began = now - state["since"]
 
 
 def parts(tensor: Tensor, contributors: Sequence[int]) -> dict[int, tuple[int, int]]:

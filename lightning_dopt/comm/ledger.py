@@ -45,7 +45,10 @@ class Ledger:
 
     def entry(self, label: str) -> Entry:
         """Return the counters of one sync; they are created on first use."""
-        return self.entries.setdefault(label, Entry())
+        try:
+            return self.entries[label]
+        except KeyError:
+            return self.entries.setdefault(label, Entry())
 
     def sent(self, label: str, payload: int, overhead: int = 0, latencies: int = 1) -> None:
         """Count one collective or exchange, with its payload and overhead in bytes, and the latencies that it takes."""
@@ -53,7 +56,15 @@ class Ledger:
         entry.bytes += payload
         entry.overhead += overhead
         entry.messages += 1
-        self.latencies += latencies if payload else 0
+        if payload:
+            self.latencies += latencies
+
+    def count(self, label: str, nbytes: int, is_overhead: bool, latencies: int = 1) -> None:
+        """Count one collective that has either only payload or only overhead."""
+        if is_overhead:
+            self.sent(label, 0, nbytes, latencies)
+        else:
+            self.sent(label, nbytes, 0, latencies)
 
     def stalled(self, label: str, seconds: float) -> None:
         """Add waiting time."""
@@ -92,7 +103,10 @@ class Ledger:
     @property
     def total(self) -> int:
         """All bytes that this package has sent on this rank, without the headers of the network."""
-        return self.bytes + self.overhead + (self.outside.bytes if self.outside is not None else 0)
+        total = self.bytes + self.overhead
+        if self.outside is not None:
+            total += self.outside.bytes
+        return total
 
     @property
     def stall_s(self) -> float:
@@ -127,7 +141,9 @@ SENT_AT_ONCE = 16
 
 def flag_bytes(nbytes: int, size: int) -> int:
     """Return the bytes a rank sends for the maximum of ``nbytes`` of flags over all ranks."""
-    return (size - 1) * nbytes if size <= SENT_AT_ONCE else all_reduce_bytes(nbytes, size)
+    if size <= SENT_AT_ONCE:
+        return (size - 1) * nbytes
+    return all_reduce_bytes(nbytes, size)
 
 
 def all_gather_bytes(nbytes: int, size: int) -> int:

@@ -37,11 +37,15 @@ class Link(Part):
 
     def transfer(self, nbytes: float) -> float:
         """Return the seconds that ``nbytes`` occupy the link, without latency."""
-        return nbytes * 8e-6 / self.mbit if self.mbit else 0.0
+        if self.mbit:
+            return nbytes * 8e-6 / self.mbit
+        return 0.0
 
     def all_reduce(self, nbytes: int, size: int) -> float:
         """Return the seconds of a ring all-reduce of ``nbytes``."""
-        return 2 * (size - 1) * (self.latency + self.transfer(nbytes / size)) if size > 1 else 0.0
+        if size > 1:
+            return 2 * (size - 1) * (self.latency + self.transfer(nbytes / size))
+        return 0.0
 
     def all_gather(self, nbytes: int, size: int) -> float:
         """Return the seconds of a ring all-gather of ``nbytes`` per rank."""
@@ -49,7 +53,9 @@ class Link(Part):
 
     def exchange(self, nbytes: int) -> float:
         """Return the seconds until neighbors have received all of ``nbytes``; 0 if nothing is sent."""
-        return self.latency + self.transfer(nbytes) if nbytes else 0.0
+        if nbytes:
+            return self.latency + self.transfer(nbytes)
+        return 0.0
 
 
 def one_per_rank(owner: str, link: Link | Sequence[Link] | None, n: int) -> list[Link] | None:
@@ -59,7 +65,9 @@ def one_per_rank(owner: str, link: Link | Sequence[Link] | None, n: int) -> list
         ValueError: the list does not have one link per rank.
     """
     if link is None or isinstance(link, Link):
-        return None if link is None else [link] * n
+        if link is None:
+            return None
+        return [link] * n
     links = list(link)
     if len(links) != n or not all(isinstance(each, Link) for each in links):
         raise RefusalError(
@@ -91,7 +99,9 @@ class LinkClock:
 
     def post(self, seconds: float, ready: float | None = None) -> float:
         """Start a transfer of ``seconds``, not before ``ready``. Return the time at which it completes."""
-        start = max(self.now if ready is None else ready, self.free)
+        if ready is None:
+            ready = self.now
+        start = max(ready, self.free)
         self.free = start + seconds
         return self.free
 
@@ -106,4 +116,6 @@ class LinkClock:
 
     def load_state_dict(self, state: dict[str, float]) -> None:
         """Restore saved times."""
-        self.now, self.free, self.stall_s = state["now"], state["free"], state["stall_s"]
+        self.now = state["now"]
+        self.free = state["free"]
+        self.stall_s = state["stall_s"]

@@ -55,8 +55,11 @@ class Links:
         owner: str = "Links",
     ) -> None:
         check_links(owner, on_lost_peer, patience, rest)
-        self.rank, self.size = rank, size
-        self.on_lost_peer, self.patience, self.rest = on_lost_peer, patience, rest
+        self.rank = rank
+        self.size = size
+        self.on_lost_peer = on_lost_peer
+        self.patience = patience
+        self.rest = rest
         self.lost: set[int] = set()
         """The ranks with a lost link to this one."""
         self._paused: dict[int, _Pause] = {}
@@ -81,7 +84,8 @@ class Links:
             if pause.left == 0:
                 del self._paused[j]
                 return False
-            pause.left, pause.last = pause.left - 1, step
+            pause.left = pause.left - 1
+            pause.last = step
         return True
 
     def flag(self, j: int, step: int) -> int:
@@ -89,7 +93,12 @@ class Links:
         if step != self._steps[1]:
             self._steps = (self._steps[1], step)
         delayed = self._delayed_at >= 0 and self._delayed_at in self._steps
-        return (SLOW if j in self._slow else 0) | (DELAYED if delayed else 0)
+        flag = 0
+        if j in self._slow:
+            flag |= SLOW
+        if delayed:
+            flag |= DELAYED
+        return flag
 
     def record_exchange(self, j: int, step: int, sent: int, got: int, waited: float) -> None:
         """Update the link to rank ``j`` after an exchange.
@@ -124,7 +133,9 @@ class _Pause:
     """A paused link: steps still to skip, step at which the pause began, and last step that was counted."""
 
     def __init__(self, left: int, since: int) -> None:
-        self.left, self.since, self.last = left, since, since
+        self.left = left
+        self.since = since
+        self.last = since
 
 
 def check_links(owner: str, on_lost_peer: str, patience: float | None, rest: int) -> None:

@@ -31,7 +31,8 @@ class Mesh:
     def __init__(self, timeout: timedelta, **sizes: int) -> None:
         if math.prod(sizes.values()) != dist.get_world_size():
             raise RefusalError(f"Mesh({sizes}): the product must be the number of ranks, {dist.get_world_size()}")
-        self.timeout, self.sizes = timeout, sizes
+        self.timeout = timeout
+        self.sizes = sizes
         self._rank = dist.get_rank()
         self._groups: dict[tuple[str, str | None, str], dist.ProcessGroup] = {}
 

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.point_to_point import PointToPoint
 from lightning_dopt.comm.waits import Waiting
@@ -28,14 +29,21 @@ class PendingWork(Pending):
         done: float,
         keep: object = None,
     ) -> None:
-        self.world, self.works, self.result, self.label, self.peers = world, works, result, label, peers
-        self.step = world.step  # errors name the step of the send, not that of the wait
+        self.world = world
+        self.works = works
+        self.result = result
+        self.label = label
+        self.peers = peers
+        # Errors name the step of the send, not that of the wait.
+        self.step = world.step
         self.done = done
-        self.keep = keep  # tensors that must stay alive until the transfer ends
+        """The time on the virtual clock at which the transfer ends."""
+        self.keep = keep
+        """Tensors that must stay alive until the transfer ends."""
         self.device = _device_of(keep)
 
+    @override
     def wait(self) -> Any:
-        """See :meth:`Pending.wait`."""
         start = time.perf_counter()
         self.world.waiting_step = self.step
         begun = _timed_event(self.device)
@@ -62,10 +70,11 @@ class PendingCopy(Pending):
     """A result in host memory that is copied back to an accelerator."""
 
     def __init__(self, pending: Pending, back: Callable[[Any], Any]) -> None:
-        self.pending, self.back = pending, back
+        self.pending = pending
+        self.back = back
 
+    @override
     def wait(self) -> Any:
-        """See :meth:`Pending.wait`."""
         return self.back(self.pending.wait())
 
 
@@ -79,51 +88,72 @@ class PendingNeighbors(Pending):
         self, world: PointToPoint, send: Mapping[int, Tensor], boxes: dict[int, Tensor], label: str, done: float
     ) -> None:
         assert world.links is not None
-        self.world, self.links, self.send, self.boxes, self.label, self.done = (
-            world, world.links, dict(send), boxes, label, done,
-        )  # fmt: skip
-        self.step, tag = world.step, world.next_tag()
+        self.world = world
+        self.links = world.links
+        self.send = dict(send)
+        self.boxes = boxes
+        self.label = label
+        self.done = done
+        self.step = world.step
+        tag = world.next_tag()
         start = time.perf_counter()
-        self.flags = {j: self.links.flag(j, self.step) for j in boxes} if self.links.patience is not None else {}
-        self.bytes = {j: torch.tensor([flag, 0], dtype=torch.uint8) for j, flag in self.flags.items()}
+        self.flags: dict[int, int] = {}
+        """With ``patience``, the byte that tells each neighbor about the state of the link."""
+        if self.links.patience is not None:
+            self.flags = {j: self.links.flag(j, self.step) for j in boxes}
+        self._sent_flags = {j: torch.tensor([flag], dtype=torch.uint8) for j, flag in self.flags.items()}
+        self._received_flags = {j: torch.zeros(1, dtype=torch.uint8) for j in self.flags}
         self.works: dict[int, list[Any]] = {}
-        for j, box in boxes.items():
+        for j in boxes:
             with world.peer_errors(j, label, self.step, start):
-                self.works[j] = [world.post(dist.irecv, box, j, tag), world.post(dist.isend, send[j], j, tag)]
-                if j in self.bytes:
-                    mine, theirs = self.bytes[j][:1], self.bytes[j][1:]
-                    self.works[j] += [
-                        world.post(dist.irecv, theirs, j, tag, 1),
-                        world.post(dist.isend, mine, j, tag, 1),
-                    ]
-                self.works[j] = world.ledger.waits.timed(self.works[j], self.step, label, [j] * len(self.works[j]))
+                self._post(j, tag)
 
+    def _post(self, j: int, tag: int) -> None:
+        """Start the transfers from and to one neighbor."""
+        world = self.world
+        self.works[j] = [world.post(dist.irecv, self.boxes[j], j, tag), world.post(dist.isend, self.send[j], j, tag)]
+        if j in self.flags:
+            self.works[j] += [
+                world.post(dist.irecv, self._received_flags[j], j, tag, 1),
+                world.post(dist.isend, self._sent_flags[j], j, tag, 1),
+            ]
+        self.works[j] = world.ledger.waits.timed(self.works[j], self.step, self.label, [j] * len(self.works[j]))
+
+    @override
     def wait(self) -> dict[int, Tensor]:
-        """See :meth:`Pending.wait`."""
         start = now = time.perf_counter()
-        got = {}
+        received = {}
         for j, works in self.works.items():
             with self.world.peer_errors(j, self.label, self.step, start):
                 for work in works:
                     work.wait()
-                got[j] = self.boxes[j]
-            before, now = now, time.perf_counter()  # excludes the time spent waiting for other neighbors
-            if j in got and j in self.flags:
-                self.links.record_exchange(j, self.world.step, self.flags[j], int(self.bytes[j][1]), now - before)
-        self.world.ledger.skip(self.label, len(self.boxes) - len(got))
+                received[j] = self.boxes[j]
+            # A neighbor is not blamed for the time spent waiting for earlier ones.
+            before = now
+            now = time.perf_counter()
+            if j in received and j in self.flags:
+                their_flag = int(self._received_flags[j])
+                self.links.record_exchange(j, self.world.step, self.flags[j], their_flag, now - before)
+        self.world.ledger.skip(self.label, len(self.boxes) - len(received))
         self.world.ledger.stalled(self.label, now - start)
         if self.world.clock is not None:
             self.world.clock.wait(self.done)
         self.send = {}
-        return got
+        return received
 
 
 def _device_of(kept: object) -> torch.device | None:
     """Return the device of the first tensor in a tensor, tuple or dictionary."""
     if isinstance(kept, Tensor):
         return kept.device
-    parts = kept.values() if isinstance(kept, dict) else kept if isinstance(kept, tuple) else ()
-    return next((device for part in parts if (device := _device_of(part)) is not None), None)
+    if isinstance(kept, dict):
+        kept = tuple(kept.values())
+    if isinstance(kept, tuple):
+        for part in kept:
+            device = _device_of(part)
+            if device is not None:
+                return device
+    return None
 
 
 def _timed_event(device: torch.device | None) -> Any | None:

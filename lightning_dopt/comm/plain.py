@@ -107,14 +107,17 @@ def broadcast(value: T, source: int, group: dist.ProcessGroup | None = None) -> 
     Raises:
         TypeError: the value is not plain data.
     """
-    mine, device = dist.get_rank() == source, device_of(group)
+    mine = dist.get_rank() == source
+    device = device_of(group)
     data = pack(value) if mine else torch.empty(0, dtype=torch.uint8)
     size = torch.tensor([data.numel()], device=device)
     dist.broadcast(size, source, group=group)
     box = data.to(device) if mine else torch.empty(int(size), dtype=torch.uint8, device=device)
     dist.broadcast(box, source, group=group)
     outside.count_broadcast(box.nbytes + size.nbytes, source, group)
-    return value if mine else unpack(box.cpu())
+    if mine:
+        return value
+    return unpack(box.cpu())
 
 
 def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
@@ -123,7 +126,8 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
     Raises:
         TypeError: a value is not plain data.
     """
-    data, device = pack(value), device_of(group)
+    data = pack(value)
+    device = device_of(group)
     sizes = torch.zeros(dist.get_world_size(group), dtype=torch.int64, device=device)
     sizes[dist.get_rank(group)] = data.numel()
     dist.all_reduce(sizes, group=group)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from datetime import timedelta
 from functools import reduce
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm import groups
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
@@ -38,12 +38,16 @@ class _RoundBegins(Pending):
     """The agreement on the contributors of a round."""
 
     def __init__(self, world: ProcessGroupWorld, label: str) -> None:
-        self.world, self.label, self.step = world, label, world.step
+        self.world = world
+        self.label = label
+        self.step = world.step
 
+    @override
     def wait(self) -> list[int]:
-        """See :meth:`Pending.wait`."""
-        world, start = self.world, time.perf_counter()
-        world.waiting_step, world.ledger.waits.now = self.step, Waiting(self.step, f"sync '{self.label}'")
+        world = self.world
+        start = time.perf_counter()
+        world.waiting_step = self.step
+        world.ledger.waits.now = Waiting(self.step, f"sync '{self.label}'")
         try:
             ranks = world.agree_on_contributors(self.label)
         except SyncError:  # it is a RuntimeError, and already names the rank
@@ -101,8 +105,10 @@ class ProcessGroupWorld(PointToPoint):
     ) -> None:
         if not dist.is_initialized():
             raise RuntimeError("ProcessGroupWorld: call torch.distributed.init_process_group first")
-        rank, size = dist.get_rank(group), dist.get_world_size(group)
-        name, used = type(self).__name__, backend or dist.get_backend(group)
+        rank = dist.get_rank(group)
+        size = dist.get_world_size(group)
+        name = type(self).__name__
+        used = backend or dist.get_backend(group)
         timing = make_leave_out(name, leave_out, patience, size, on_lost_peer)
         # With leave_out, patience is the time of a round and pauses no link.
         links = make_links(rank, size, on_lost_peer, None if leave_out else patience, rest, name)
@@ -112,18 +118,20 @@ class ProcessGroupWorld(PointToPoint):
             )
         super().__init__(rank, size, clock, links)
         self.timeout = timeout
-        made = group if group is not None else _new_group(None, timeout, backend)
-        assert isinstance(made, dist.ProcessGroup)  # every rank belongs to it
+        if group is None:
+            group = _new_group(None, timeout, backend)
+        # Torch returns a group only to its members, and every rank is one.
+        assert isinstance(group, dist.ProcessGroup)
         if size > 1:
-            groups.connect(made)
-        self.group = made
+            groups.connect(group)
+        self.group = group
         if diagnose is not None:
             self.diagnose = diagnose
         self.leave_out = timing
         if timing is not None:
             # A name in the store that no earlier fit has used, drawn without the generators that users seed.
             token = torch.randint(2**62, (1,), generator=torch.Generator().manual_seed(time.time_ns() % 2**62))
-            dist.broadcast(token, self._global(0), group=made)
+            dist.broadcast(token, self._global(0), group=group)
             self._contributors = Contributors(f"dopt/rounds/{int(token)}", rank, size, timing, timeout)
             self._unclaimed = Unclaimed(self)
 
@@ -134,12 +142,15 @@ class ProcessGroupWorld(PointToPoint):
             part.close()
         self.parts = {}
         if not self.closed:
+            # The backend must be deleted after its group; _cpu_backend says why.
             backend = _cpu_backend(self.group)
             dist.destroy_process_group(self.group)
-            del self.group  # the strategy may exist until the next garbage collection
+            # The strategy may exist until the next garbage collection.
+            del self.group
             del backend
         self.closed = True
 
+    @override
     def _make_part(self, rows: Sequence[Sequence[int]]) -> ProcessGroupWorld:
         if self.size != dist.get_world_size() or self.links is not None:
             raise RefusalError(
@@ -149,14 +160,17 @@ class ProcessGroupWorld(PointToPoint):
         are_sites = all(len(row) > 1 and row[-1] - row[0] == len(row) - 1 for row in rows)
         if are_sites and self.site_backend is not None:
             backend = self.site_backend
-        made = [_new_group(list(row), self.timeout, backend) for row in rows]  # torch needs all ranks for each group
+        # Torch needs all ranks for each group.
+        made = [_new_group(list(row), self.timeout, backend) for row in rows]
         own = made[next(k for k, row in enumerate(rows) if self.rank in row)]
         assert isinstance(own, dist.ProcessGroup)
         return ProcessGroupWorld(self.timeout, clock=self.clock, diagnose=self.diagnose, group=own)
 
+    @override
     def begin_round(self, label: str) -> Pending:
-        """See :meth:`World.begin_round`."""
-        return super().begin_round(label) if self.leave_out is None else _RoundBegins(self, label)
+        if self.leave_out is None:
+            return super().begin_round(label)
+        return _RoundBegins(self, label)
 
     def agree_on_contributors(self, label: str) -> list[int]:
         """Wait until a round ends, and set its contributors."""
@@ -180,7 +194,20 @@ class ProcessGroupWorld(PointToPoint):
         keep: object,
         ranks: Sequence[int] = (),
     ) -> Pending:
-        done = self.clock.post(0.0 if self.fast else seconds) if self.clock is not None else 0.0
+        """Start an operation of ``torch.distributed``.
+
+        Args:
+            start: Starts it, and returns the works to wait for.
+            result: Returns the result, once they are complete.
+            label: Name in counters and errors.
+            peers: The ranks that an error names.
+            seconds: Its duration on the virtual clock.
+            keep: Tensors that must stay alive until it ends.
+            ranks: The global rank that each work waits for, if that is known.
+        """
+        done = 0.0
+        if self.clock is not None:
+            done = self.clock.post(0.0 if self.fast else seconds)
         pending = PendingWork(self, [], result, label, peers, done, keep)
         travel = self.travel_of(label)
         try:
@@ -219,20 +246,26 @@ class ProcessGroupWorld(PointToPoint):
             answer_bytes: Length of the answer, for the counters of rank 0.
             overhead: Whether the bytes count as overhead instead of payload.
         """
-        nbytes = answer_bytes * (self.size - len(self.lost) - 1) if self.rank == 0 else len(mine)
-        self.ledger.sent(label, 0 if overhead else nbytes, nbytes if overhead else 0)
+        if self.rank == 0:
+            receivers = self.size - len(self.lost) - 1
+            self.ledger.count(label, answer_bytes * receivers, overhead)
+        else:
+            self.ledger.count(label, len(mine), overhead)
         return RankZeroCollective(self, mine, fold, answer, result, label, self.next_tag())
 
-    def _fold(self, tensor: Tensor, into: Callable[[Tensor, Tensor], Any], label: str, overhead: bool) -> Pending:
+    def _reduce_via_rank_zero(
+        self, tensor: Tensor, into: Callable[[Tensor, Tensor], Any], label: str, overhead: bool
+    ) -> Pending:
         """Reduce ``tensor`` over the remaining ranks, in ascending order of the ranks."""
         total: list[Tensor] = []
 
-        def fold(j: int, got: Tensor) -> None:
-            value = got.view(tensor.dtype)
+        def fold(j: int, received: Tensor) -> None:
+            value = received.view(tensor.dtype)
             if total:
                 into(total[0], value)
             else:
-                total.append(value.clone())  # the first is rank 0's own tensor
+                # The first value is rank 0's own tensor, which must not be changed yet.
+                total.append(value.clone())
 
         def result(out: Tensor) -> Tensor:
             return tensor.copy_(out.view(tensor.dtype).view(tensor.shape))
@@ -240,6 +273,20 @@ class ProcessGroupWorld(PointToPoint):
         mine = _bytes(tensor)
         return self.rank_zero_collective(
             mine, fold, lambda: total[0].view(torch.uint8), result, label, len(mine), overhead
+        )
+
+    def _gather_via_rank_zero(self, payload: Tensor, label: str, overhead: bool) -> Pending:
+        """Gather the payloads of the remaining ranks."""
+        rows: list[Tensor] = []
+        mine = _bytes(payload)
+        return self.rank_zero_collective(
+            mine,
+            fold=lambda j, row: rows.append(row),
+            answer=lambda: torch.cat(rows),
+            result=lambda out: out.view(payload.dtype).view(-1, *payload.shape).to(payload.device),
+            label=label,
+            answer_bytes=len(mine) * self.size,
+            overhead=overhead,
         )
 
     def _by_host(self, tensor: Tensor) -> bool:
@@ -263,30 +310,31 @@ class ProcessGroupWorld(PointToPoint):
         return bytes_sent(tensor, self.present, self.rank, self.size)
 
     def _reduce(self, tensor: Tensor, op: Any, label: str, seconds: float) -> Pending:
-        sent = to_host(tensor) if self._by_host(tensor) else tensor
-        pending = self._start(
-            lambda: [self._start_reduce(sent, op)] if self.size > 1 else [],
-            lambda: sent,
-            label,
-            "some rank",
-            seconds,
-            sent,
-        )
-        return pending if sent is tensor else PendingCopy(pending, tensor.copy_)
+        sent = tensor
+        if self._by_host(tensor):
+            sent = to_host(tensor)
 
+        def start() -> list[Any]:
+            if self.size == 1:
+                return []
+            return [self._start_reduce(sent, op)]
+
+        pending = self._start(start, lambda: sent, label, "some rank", seconds, keep=sent)
+        if sent is tensor:
+            return pending
+        return PendingCopy(pending, tensor.copy_)
+
+    @override
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
-        """See :meth:`World.all_reduce`."""
         if self._via_rank_zero:
-            return self._fold(tensor, torch.Tensor.add_, label, overhead)
-        nbytes = self._reduce_bytes(tensor)
-        self.ledger.sent(label, 0 if overhead else nbytes, nbytes if overhead else 0, 2 * (self.size - 1))
-        seconds = self.clock.link.all_reduce(tensor.nbytes, self.size) if self.clock is not None else 0.0
-        return self._reduce(tensor, dist.ReduceOp.SUM, label, seconds)
+            return self._reduce_via_rank_zero(tensor, torch.Tensor.add_, label, overhead)
+        self.ledger.count(label, self._reduce_bytes(tensor), overhead, latencies=2 * (self.size - 1))
+        return self._reduce(tensor, dist.ReduceOp.SUM, label, self._all_reduce_seconds(tensor.nbytes))
 
+    @override
     def all_reduce_max(self, tensor: Tensor, label: str) -> Pending:
-        """See :meth:`World.all_reduce_max`."""
         if self._via_rank_zero:
-            return self._fold(tensor, _maximum_, label, True)
+            return self._reduce_via_rank_zero(tensor, _maximum_, label, True)
         if self._sends_directly:
             return self._max_at_once(tensor, label)
         self.ledger.sent(label, 0, self._reduce_bytes(tensor))
@@ -298,62 +346,60 @@ class ProcessGroupWorld(PointToPoint):
 
     def _max_at_once(self, tensor: Tensor, label: str) -> Pending:
         """Send flags to all ranks at once: a ring would take ``2 (n - 1)`` latencies, longer than compressed gradients travel."""
-        sent, others = to_host(tensor), [j for j in range(self.size) if j != self.rank]
+        sent = to_host(tensor)
+        others = [j for j in range(self.size) if j != self.rank]
         self.ledger.sent(label, 0, flag_bytes(tensor.nbytes, self.size))
-        got, tag = [torch.empty_like(sent) for _ in others], self.next_tag()
+        received = [torch.empty_like(sent) for _ in others]
+        tag = self.next_tag()
 
         def start() -> list[Any]:
-            receive = [self.post(dist.irecv, box, j, tag) for j, box in zip(others, got, strict=True)]
+            receive = [self.post(dist.irecv, box, j, tag) for j, box in zip(others, received, strict=True)]
             return receive + [self.post(dist.isend, sent, j, tag) for j in others]
 
         return self._start(
             start,
-            lambda: tensor.copy_(reduce(torch.maximum, got, sent)),
+            lambda: tensor.copy_(reduce(torch.maximum, received, sent)),
             label,
             "some rank",
             0.0,
-            (sent, *got),
+            (sent, *received),
         )
 
+    @override
     def all_gather(self, payload: Tensor, label: str, *, overhead: bool = False) -> Pending:
-        """See :meth:`World.all_gather`. If ranks were lost, the result has rows for the remaining ones only."""
+        """Gather ``payload`` from all ranks. If ranks were lost, the result has rows for the remaining ones only."""
         if self._via_rank_zero:
-            rows: list[Tensor] = []
-            payload_bytes = _bytes(payload)
-            return self.rank_zero_collective(
-                payload_bytes,
-                lambda j, row: rows.append(row),
-                lambda: torch.cat(rows),
-                lambda out: out.view(payload.dtype).view(-1, *payload.shape).to(payload.device),
-                label,
-                len(payload_bytes) * self.size,
-                overhead,
-            )
-        nbytes = 0 if self._partial and not self.contributes else all_gather_bytes(payload.nbytes, self.size)
-        self.ledger.sent(label, 0 if overhead else nbytes, nbytes if overhead else 0, self.size - 1)
+            return self._gather_via_rank_zero(payload, label, overhead)
+        nbytes = all_gather_bytes(payload.nbytes, self.size)
+        if self._partial and not self.contributes:
+            nbytes = 0
+        self.ledger.count(label, nbytes, overhead, latencies=self.size - 1)
         if self._by_host(payload):
             return PendingCopy(self._gather(to_host(payload), label), lambda out: out.to(payload.device))
         return self._gather(payload, label)
 
+    @override
     def gather_messages(
         self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
     ) -> Pending:
-        """See :meth:`World.gather_messages`. Large ones go from rank to rank: gloo's all-gather holds all rows twice."""
+        """Gather the payloads of all ranks. Large ones go from rank to rank, since gloo's all-gather keeps all rows twice."""
         direct = self.size > 1 and self.links is None and self._sends_directly
         if not direct or payload.nbytes < _LARGE:
             return self.all_gather(payload, label)
         if not on_host(payload):
             return self._gather_by_host(payload, label)
         self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size), 0, self.size - 1)
-        others = [(self.rank + k) % self.size for k in range(1, self.size)]  # no two ranks begin with the same one
-        got, tag = boxes(dict.fromkeys(others, payload.nbytes)), self.next_tag()
-        rows = [got.get(j, payload) for j in range(self.size)]
+        # Each rank sends to a different rank first.
+        others = [(self.rank + k) % self.size for k in range(1, self.size)]
+        received = boxes(dict.fromkeys(others, payload.nbytes))
+        tag = self.next_tag()
+        rows = [received.get(j, payload) for j in range(self.size)]
 
         def start() -> list[Any]:
-            receive = [self.post(dist.irecv, got[j], j, tag) for j in others]
+            receive = [self.post(dist.irecv, received[j], j, tag) for j in others]
             return receive + [self.post(dist.isend, payload, j, tag) for j in others]
 
-        seconds = self.clock.link.all_gather(payload.nbytes, self.size) if self.clock is not None else 0.0
+        seconds = self._all_gather_seconds(payload.nbytes)
         return self._start(start, lambda: rows, label, "some rank", seconds, tuple(rows))
 
     def _gather_by_host(self, payload: Tensor, label: str) -> Pending:
@@ -371,16 +417,16 @@ class ProcessGroupWorld(PointToPoint):
         out = torch.empty((self.size, *payload.shape), dtype=payload.dtype, device=payload.device)
         if self.size == 1:
             out.copy_(payload.unsqueeze(0))
-        seconds = self.clock.link.all_gather(payload.nbytes, self.size) if self.clock is not None else 0.0
-        return self._start(
-            lambda: [self._start_gather(out, payload)] if self.size > 1 else [],
-            lambda: out,
-            label,
-            "some rank",
-            seconds,
-            (payload, out),
-        )
 
+        def start() -> list[Any]:
+            if self.size == 1:
+                return []
+            return [self._start_gather(out, payload)]
+
+        seconds = self._all_gather_seconds(payload.nbytes)
+        return self._start(start, lambda: out, label, "some rank", seconds, keep=(payload, out))
+
+    @override
     def exchange(
         self,
         send: Mapping[int, Tensor],
@@ -388,30 +434,50 @@ class ProcessGroupWorld(PointToPoint):
         label: str,
         boxes: Mapping[int, Tensor] | None = None,
     ) -> Pending:
-        """See :meth:`World.exchange`."""
-        lent = boxes or {}
-        far = next((t for t in (*send.values(), *lent.values()) if self._by_host(t)), None)
-        if far is None:
-            return self._exchange(send, receive, label, lent)
-        device, copies = far.device, {id(t): to_host(t) for t in send.values()}  # one message may go to several ranks
+        given_boxes = boxes or {}
+        for tensor in (*send.values(), *given_boxes.values()):
+            if self._by_host(tensor):
+                return self._exchange_by_host(send, receive, label, given_boxes, tensor.device)
+        return self._exchange(send, receive, label, given_boxes)
 
-        def back(got: dict[int, Tensor]) -> dict[int, Tensor]:
-            return {j: lent[j].copy_(t) if j in lent else t.to(device) for j, t in got.items()}
+    def _exchange_by_host(
+        self,
+        send: Mapping[int, Tensor],
+        receive: Mapping[int, int],
+        label: str,
+        boxes: Mapping[int, Tensor],
+        device: torch.device,
+    ) -> Pending:
+        """Exchange copies in host memory, and copy what arrives to ``device``."""
+        # One message may go to several ranks, which then share one copy.
+        copies = {id(message): to_host(message) for message in send.values()}
+        send_from_host = {j: copies[id(message)] for j, message in send.items()}
 
-        return PendingCopy(self._exchange({j: copies[id(t)] for j, t in send.items()}, receive, label, {}), back)
+        def back(received: dict[int, Tensor]) -> dict[int, Tensor]:
+            on_device = {}
+            for j, message in received.items():
+                if j in boxes:
+                    on_device[j] = boxes[j].copy_(message)
+                else:
+                    on_device[j] = message.to(device)
+            return on_device
+
+        return PendingCopy(self._exchange(send_from_host, receive, label, {}), back)
 
     def _exchange(
-        self, send: Mapping[int, Tensor], receive: Mapping[int, int], label: str, lent: Mapping[int, Tensor]
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], label: str, given_boxes: Mapping[int, Tensor]
     ) -> Pending:
         nbytes = sum(t.nbytes for t in send.values())
         self.ledger.sent(label, nbytes)
         self.ledger.neighbors.update({self._global(j): t.nbytes for j, t in send.items()})
         device = next((t.device for t in send.values()), torch.device("cpu"))
-        boxes = {
-            j: lent[j] if j in lent else torch.empty(length, dtype=torch.uint8, device=device)
-            for j, length in sorted(receive.items())
-        }
-        seconds = self.clock.link.exchange(max(nbytes, sum(receive.values()))) if self.clock is not None else 0.0
+        boxes = {}
+        for j, length in sorted(receive.items()):
+            if j in given_boxes:
+                boxes[j] = given_boxes[j]
+            else:
+                boxes[j] = torch.empty(length, dtype=torch.uint8, device=device)
+        seconds = self._exchange_seconds(nbytes, receive)
         if self.links is not None and send.keys() == receive.keys():
             done = self.clock.post(seconds) if self.clock is not None else 0.0
             return PendingNeighbors(self, send, boxes, label, done)
@@ -420,20 +486,21 @@ class ProcessGroupWorld(PointToPoint):
         ops = [dist.P2POp(dist.irecv, box, self._global(j), self.group, tag) for j, box in boxes.items()]
         ops += [dist.P2POp(dist.isend, t, self._global(j), self.group, tag) for j, t in sorted(send.items())]
         peers = f"rank(s) {', '.join(map(str, sorted({*send, *receive})))}"
-        return self._start(
-            lambda: dist.batch_isend_irecv(ops) if ops else [],
-            lambda: boxes,
-            label,
-            peers,
-            seconds,
-            (dict(send), boxes),
-            [self._global(j) for j in (*boxes, *sorted(send))],
-        )
+        ranks = [self._global(j) for j in (*boxes, *sorted(send))]
+
+        def start() -> list[Any]:
+            if not ops:
+                return []
+            return dist.batch_isend_irecv(ops)
+
+        return self._start(start, lambda: boxes, label, peers, seconds, keep=(dict(send), boxes), ranks=ranks)
 
 
 def _new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
     """Create a process group. Collective."""
-    with batch_threads() if (backend or dist.get_backend()) == "gloo" else nullcontext():
+    if (backend or dist.get_backend()) != "gloo":
+        return groups.new_group(ranks, timeout, backend)
+    with batch_threads():
         return groups.new_group(ranks, timeout, backend)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.point_to_point import PointToPoint
 from lightning_dopt.comm.world import Pending
@@ -44,18 +45,25 @@ class RankZeroCollective(Pending):
         label: str,
         tag: int,
     ) -> None:
-        self.world, self.mine, self.fold, self.answer, self.result = world, mine, fold, answer, result
-        self.label, self.tag, self.step = label, tag, world.step
+        self.world = world
+        self.mine = mine
+        self.fold = fold
+        self.answer = answer
+        self.result = result
+        self.label = label
+        self.tag = tag
+        self.step = world.step
 
+    @override
     def wait(self) -> Any:
-        """See :meth:`Pending.wait`."""
         start = time.perf_counter()
         answer = self._gather(start) if self.world.rank == 0 else self._request(start)
         self.world.ledger.stalled(self.label, time.perf_counter() - start)
         return self.result(answer)
 
     def _request(self, start: float) -> Tensor:
-        world, head = self.world, torch.empty(1 + self.world.size, dtype=torch.int64)
+        world = self.world
+        head = torch.empty(1 + self.world.size, dtype=torch.int64)
         try:
             works = [world.post(dist.isend, torch.tensor([self.mine.numel()]), 0, self.tag, 2)]
             if self.mine.numel():
@@ -72,7 +80,8 @@ class RankZeroCollective(Pending):
         return answer
 
     def _gather(self, start: float) -> Tensor:
-        world, links = self.world, self.world.links
+        world = self.world
+        links = self.world.links
         assert links is not None
         heads: dict[int, tuple[Tensor, Any]] = {}
         for j in range(1, world.size):

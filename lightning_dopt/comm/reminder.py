@@ -39,7 +39,10 @@ class Reminder(Generic[T]):
     def __init__(
         self, current: Callable[[], T | None], describe: Callable[[T, float], str], first: float, usual: bool = False
     ) -> None:
-        self.current, self.describe, self.first, self.usual = current, describe, first, usual
+        self.current = current
+        self.describe = describe
+        self.first = first
+        self.usual = usual
         self._wait: T | None = None
         self._since = 0.0
         self._pause = AGAIN
@@ -49,7 +52,8 @@ class Reminder(Generic[T]):
         """Print a line if one is due at this time."""
         wait = self.current()
         if wait != self._wait:
-            self._wait, self._since = wait, now
+            self._wait = wait
+            self._since = now
             if not self.usual:
                 self._quiet_until = now
         if wait is None or now - self._since < self.first or now < self._quiet_until:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
 from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes, flag_bytes
@@ -42,23 +43,33 @@ class _SimulatedPending(Pending):
         seconds: float,
         sources: Iterable[int] | None,
     ) -> None:
-        self.world, self.index, self.finish, self.seconds = world, index, finish, seconds
-        self.sources = None if sources is None else [world.rank, *sources]
+        self.world = world
+        self.index = index
+        self.finish = finish
+        self.seconds = seconds
+        self.sources: list[int] | None = None
+        if sources is not None:
+            self.sources = [world.rank, *sources]
         self.operation = world.network.operations[index]
         self.label = self.operation.label
 
+    @override
     def wait(self) -> Any:
-        """See :meth:`Pending.wait`."""
-        world, operation = self.world, self.operation
+        world = self.world
+        operation = self.operation
         if len(operation.inputs) < world.size:
             self._refuse_missing()
         result = self.finish(operation)
         if world.clock is not None:
-            posted = operation.posted  # an exchange waits for its sources only
+            # An exchange waits for its sources only.
+            posted = operation.posted
             waited_for = [j for j in self.sources or posted if j in posted]
-            seconds = self.seconds if world.network.equal_links else max(operation.seconds[j] for j in waited_for)
+            seconds = self.seconds
+            if not world.network.equal_links:
+                seconds = max(operation.seconds[j] for j in waited_for)
             world.clock.wait(max(posted[j] for j in waited_for) + seconds)
-            if (travel := world.travel_of(self.label)) is not None:
+            travel = world.travel_of(self.label)
+            if travel is not None:
                 travel.modelled += seconds
         operation.waited += 1
         if operation.waited == len(operation.inputs):
@@ -67,10 +78,13 @@ class _SimulatedPending(Pending):
 
     def _refuse_missing(self) -> None:
         """Raise ``SyncError`` unless all ranks that have not started the operation have failed and may be missing."""
-        world, operation = self.world, self.operation
+        world = self.world
+        operation = self.operation
         missing = sorted(set(range(world.size)) - set(operation.inputs))
-        failed = world.network.failed if world.links is not None and world.links.continues else set()
-        if set(missing) - failed:
+        unexpected = set(missing)
+        if world.links is not None and world.links.continues:
+            unexpected -= world.network.failed
+        if unexpected:
             raise SyncError(
                 f"rank {world.rank}, step {world.step}, sync '{self.label}': "
                 f"rank(s) {', '.join(map(str, missing))} did not take part in this {operation.kind}"
@@ -114,29 +128,31 @@ class SimulatedWorld(World):
             option = f"leave_out={leave_out!r}" if leave_out else f"patience={patience!r}"
             raise RefusalError(f"{cls.__name__}({option}): needs virtual time; set link=Link(...)")
         links = one_per_rank(cls.__name__, link, size)
-        network = _Network(
-            common=slowest(links) if links is not None else None,
-            equal_links=links is None or len(set(map(repr, links))) == 1,
-        )
-        worlds = [
-            cls(
-                network,
-                rank,
-                size,
-                LinkClock(links[rank]) if links is not None else None,
-                make_links(rank, size, on_lost_peer, None if leave_out else patience, rest, cls.__name__),
+        if links is None:
+            network = _Network(common=None, equal_links=True)
+        else:
+            network = _Network(common=slowest(links), equal_links=len(set(map(repr, links))) == 1)
+        # With leave_out, patience is the time of a round and pauses no link.
+        link_patience = None if leave_out else patience
+        worlds = []
+        for rank in range(size):
+            clock = None
+            if links is not None:
+                clock = LinkClock(links[rank])
+            world = cls(
+                network, rank, size, clock, make_links(rank, size, on_lost_peer, link_patience, rest, cls.__name__)
             )
-            for rank in range(size)
-        ]
-        for world in worlds:
             world.leave_out = make_leave_out(cls.__name__, leave_out, patience, size, on_lost_peer)
+            worlds.append(world)
         return worlds
 
     @property
+    @override
     def link(self) -> Link | None:
         """See :attr:`World.link`; the slowest link, so that all ranks make the same choices."""
         return self.network.common
 
+    @override
     def _make_part(self, rows: Sequence[Sequence[int]]) -> SimulatedWorld:
         row = next(row for row in rows if self.rank in row)
         network = self.network.parts.setdefault(tuple(row), _Network(self.network.common, self.network.equal_links))
@@ -155,8 +171,10 @@ class SimulatedWorld(World):
         seconds: float,
         sources: Iterable[int] | None = None,
     ) -> Pending:
-        seconds = 0.0 if self.fast else seconds
-        index, self._count = self._count, self._count + 1
+        if self.fast:
+            seconds = 0.0
+        index = self._count
+        self._count += 1
         operation = self.network.operations.setdefault(index, _Operation(kind, label))
         if (operation.kind, operation.label) != (kind, label):
             raise SyncError(
@@ -170,13 +188,18 @@ class SimulatedWorld(World):
         return _SimulatedPending(self, index, finish, seconds, sources)
 
     @property
+    @override
     def now(self) -> float:
         """See :attr:`World.now`; virtual seconds."""
-        return self.clock.now if self.clock is not None else 0.0
+        if self.clock is None:
+            return 0.0
+        return self.clock.now
 
+    @override
     def begin_round(self, label: str) -> Pending:
         """See :meth:`World.begin_round`; agreement takes no virtual time."""
-        timing, clock = self.leave_out, self.clock
+        timing = self.leave_out
+        clock = self.clock
         if timing is None or clock is None:
             return super().begin_round(label)
 
@@ -190,13 +213,17 @@ class SimulatedWorld(World):
             self.set_contributors(ranks)
             return list(ranks)
 
-        until = None if timing.began is None else timing.wait_until(clock.now)
-        return self._start("round", label, (clock.now, timing.began, until, timing.absent), finish, 0.0, [])
+        until = None
+        if timing.began is not None:
+            until = timing.wait_until(clock.now)
+        return self._start("round", label, _RankArrival(clock.now, timing.began, until, timing.absent), finish, 0.0, [])
 
     @property
     def _sources(self) -> list[int] | None:
         """The ranks that a collective waits for; ``None``: all."""
-        return None if self.leave_out is None or self.weights is None else self.present
+        if self.leave_out is None or self.weights is None:
+            return None
+        return self.present
 
     def _reduce_bytes(self, tensor: Tensor) -> int:
         if self._sources is None:
@@ -215,23 +242,28 @@ class SimulatedWorld(World):
 
         return self._start(kind, label, tensor, finish, seconds, self._sources)
 
+    @override
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
-        """See :meth:`World.all_reduce`."""
         nbytes = self._reduce_bytes(tensor)
-        self.ledger.sent(label, 0 if overhead else nbytes, nbytes if overhead else 0)
-        seconds = self.clock.link.all_reduce(tensor.nbytes, self.size) if self.clock is not None else 0.0
+        self.ledger.count(label, nbytes, overhead)
+        seconds = self._all_reduce_seconds(tensor.nbytes)
         return self._reduce(tensor, label, "all_reduce", lambda ts: torch.stack(ts).sum(0), seconds)
 
+    @override
     def all_reduce_max(self, tensor: Tensor, label: str) -> Pending:
-        """See :meth:`World.all_reduce_max`."""
-        nbytes = flag_bytes(tensor.nbytes, self.size) if self._sources is None else self._reduce_bytes(tensor)
-        self.ledger.sent(label, 0, nbytes)
+        if self._sources is None:
+            self.ledger.sent(label, 0, flag_bytes(tensor.nbytes, self.size))
+        else:
+            self.ledger.sent(label, 0, self._reduce_bytes(tensor))
         return self._reduce(tensor, label, "all_reduce_max", lambda ts: torch.stack(ts).amax(0), 0.0)
 
+    @override
     def all_gather(self, payload: Tensor, label: str) -> Pending:
-        """See :meth:`World.all_gather`."""
-        self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size) if self.contributes else 0)
-        seconds = self.clock.link.all_gather(payload.nbytes, self.size) if self.clock is not None else 0.0
+        nbytes = 0
+        if self.contributes:
+            nbytes = all_gather_bytes(payload.nbytes, self.size)
+        self.ledger.sent(label, nbytes)
+        seconds = self._all_gather_seconds(payload.nbytes)
 
         def finish(operation: _Operation) -> Tensor:
             if self._sources is None:
@@ -242,6 +274,7 @@ class SimulatedWorld(World):
 
         return self._start("all_gather", label, payload, finish, seconds, self._sources)
 
+    @override
     def exchange(
         self,
         send: Mapping[int, Tensor],
@@ -249,15 +282,18 @@ class SimulatedWorld(World):
         label: str,
         boxes: Mapping[int, Tensor] | None = None,
     ) -> Pending:
-        """See :meth:`World.exchange`."""
         nbytes = sum(t.nbytes for t in send.values())
         self.ledger.sent(label, nbytes)
-        seconds = self.clock.link.exchange(max(nbytes, sum(receive.values()))) if self.clock is not None else 0.0
-        links, step = self.links, self.step
-        flags = {j: links.flag(j, step) for j in send} if links is not None else {}
+        seconds = self._exchange_seconds(nbytes, receive)
+        links = self.links
+        step = self.step
+        flags = {}
+        if links is not None:
+            flags = {j: links.flag(j, step) for j in send}
 
         def finish(operation: _Operation) -> dict[int, Tensor]:
-            if operation.result is None:  # copies: a rank may reuse its buffers once it has its own result
+            # The messages are copied, since a rank may reuse its buffers once it has its own result.
+            if operation.result is None:
                 operation.result = {
                     j: {k: t.clone() for k, t in sent.items()} for j, (sent, _) in operation.inputs.items()
                 }
@@ -277,11 +313,13 @@ class SimulatedWorld(World):
                 got[j] = box
                 if links is not None and self.clock is not None and j in flags:
                     waited = operation.posted[j] + seconds - self.clock.now
-                    links.record_exchange(j, self.step, flags[j], operation.inputs[j][1].get(self.rank, 0), waited)
+                    _, their_flags = operation.inputs[j]
+                    links.record_exchange(j, self.step, flags[j], their_flags.get(self.rank, 0), waited)
             return got
 
         return self._start("exchange", label, (dict(send), flags), finish, seconds, receive)
 
+    @override
     def run(self, comm: Comm[T]) -> T:
         """Run a communication coroutine that does not have to wait for other ranks.
 
@@ -291,30 +329,44 @@ class SimulatedWorld(World):
         return lockstep([comm])[0]
 
 
-def _ended(
-    arrivals: Mapping[int, tuple[float, float | None, float | None, bool]], missing: int
-) -> tuple[list[int], float, float]:
+class _RankArrival(NamedTuple):
+    """A rank at the end of a round that may leave out late ranks."""
+
+    time: float
+    round_began: float | None
+    waits_until: float | None
+    was_absent: bool
+    """Whether the previous round has ended without it."""
+
+
+def _ended(arrivals: Mapping[int, _RankArrival], missing: int) -> tuple[list[int], float, float]:
     """End a round as real ranks do.
 
     Args:
-        arrivals: For each rank the time at which it came, the begin of the round, until when it would wait for others, and
-            whether the last round has ended without it.
+        arrivals: The arrival of each rank.
         missing: Number of ranks that the round leaves out at most.
 
     Returns:
         The contributors, the end of the round, and its duration.
     """
-    order = sorted(arrivals, key=lambda rank: (arrivals[rank][0], rank))
-    last, (now, began, until, _) = arrivals[order[-1]][0], arrivals[order[-1 - missing]]
-    if began is None or until is None:
-        return sorted(order), last, 0.0
-    end = now if all(arrivals[rank][3] for rank in order[-missing:]) else min(last, until)
-    return sorted(rank for rank in order if arrivals[rank][0] <= end), end, end - began
+    order = sorted(arrivals, key=lambda rank: (arrivals[rank].time, rank))
+    last = arrivals[order[-1]]
+    # The last rank that the round needs decides how long to wait for the others.
+    decider = arrivals[order[-1 - missing]]
+    if decider.round_began is None or decider.waits_until is None:
+        return sorted(order), last.time, 0.0
+    end = decider.time
+    # Ranks that have missed the previous round are not waited for.
+    if not all(arrivals[rank].was_absent for rank in order[-missing:]):
+        end = min(last.time, decider.waits_until)
+    contributors = sorted(rank for rank in order if arrivals[rank].time <= end)
+    return contributors, end, end - decider.round_began
 
 
 class _Network:
     def __init__(self, common: Link | None, equal_links: bool) -> None:
-        self.common, self.equal_links = common, equal_links
+        self.common = common
+        self.equal_links = equal_links
         self.operations: dict[int, _Operation] = {}
         self.failed: set[int] = set()
         self.parts: dict[tuple[int, ...], _Network] = {}
@@ -327,12 +379,16 @@ def lockstep(comms: Sequence[Comm[T]]) -> list[T]:
         SyncError: ranks start different operations.
     """
     results: dict[int, T] = {}
-    waiting: dict[int, Pending | None] = dict.fromkeys(range(len(comms)))  # the first pass only starts them
+    # The first pass only starts the coroutines.
+    waiting: dict[int, Pending | None] = dict.fromkeys(range(len(comms)))
     while waiting:
         # All ranks have started their operations before the first one waits for a result.
         for i, pending in list(waiting.items()):
             try:
-                waiting[i] = comms[i].send(None if pending is None else pending.wait())
+                if pending is None:
+                    waiting[i] = next(comms[i])
+                else:
+                    waiting[i] = comms[i].send(pending.wait())
             except StopIteration as stop:
                 results[i] = stop.value
                 del waiting[i]

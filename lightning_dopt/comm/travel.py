@@ -30,12 +30,15 @@ class Travel:
         """Time the parts of an operation of ``torch.distributed``, and return what to wait for in their place."""
         trip = _Trip(works, on_host)
         self._trips.append(trip)
-        return [trip] * len(works) if on_host else list(works)
+        if on_host:
+            return [trip] * len(works)
+        return list(works)
 
     def take(self) -> float:
         """Return the seconds since the last call. The operations must be complete."""
         seconds = self.modelled + sum(trip.end() for trip in self._trips)
-        self.modelled, self._trips = 0.0, []
+        self.modelled = 0.0
+        self._trips = []
         return seconds
 
 
@@ -73,4 +76,6 @@ class _Trip:
     def end(self) -> float:
         """Stop watching, and return the seconds that the operation took."""
         self._ended.set()
-        return time.perf_counter() - self._began if self._seconds is None else self._seconds
+        if self._seconds is None:
+            return time.perf_counter() - self._began
+        return self._seconds

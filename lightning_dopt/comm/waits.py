@@ -62,7 +62,9 @@ class _Timed:
     """An operation of ``torch.distributed`` that records who is waited for."""
 
     def __init__(self, work: Any, waits: Waits, waiting: Waiting) -> None:
-        self.work, self.waits, self.waiting = work, waits, waiting
+        self.work = work
+        self.waits = waits
+        self.waiting = waiting
 
     def wait(self) -> None:
         """Wait until the operation is complete."""

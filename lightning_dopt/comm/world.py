@@ -90,7 +90,9 @@ class World(ABC):
     @property
     def step(self) -> int:
         """The current optimizer step, for error messages."""
-        return self._step if self.whole is None else self.whole.step
+        if self.whole is None:
+            return self._step
+        return self.whole.step
 
     @step.setter
     def step(self, step: int) -> None:
@@ -99,7 +101,9 @@ class World(ABC):
     def travel_of(self, label: str) -> Travel | None:
         """Return what times the operations with this label, if anything does."""
         travel = (self.whole or self).travel
-        return travel if travel is not None and label in travel.labels else None
+        if travel is not None and label in travel.labels:
+            return travel
+        return None
 
     def part(self, rows: Sequence[Sequence[int]], fast: bool = False) -> World:
         """Return a world with only the ranks in this rank's row. It shares counters, clock and step with this one.
@@ -119,7 +123,9 @@ class World(ABC):
             self.parts[name].whole = self
         made = self.parts[name]
         made.fast = fast
-        made.ledger, made.clock = self.ledger, self.clock  # at each call, since the owner may have replaced them
+        # These are set at each call, since the owner may have replaced them.
+        made.ledger = self.ledger
+        made.clock = self.clock
         return made
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> World:
@@ -128,13 +134,33 @@ class World(ABC):
     @property
     def link(self) -> Link | None:
         """Link speed of the virtual clock; ``None`` without a clock."""
-        return self.clock.link if self.clock is not None else None
+        if self.clock is None:
+            return None
+        return self.clock.link
+
+    def _all_reduce_seconds(self, nbytes: int) -> float:
+        """Return the virtual duration of an all-reduce; 0 without a clock, as in the next two methods."""
+        if self.clock is None:
+            return 0.0
+        return self.clock.link.all_reduce(nbytes, self.size)
+
+    def _all_gather_seconds(self, nbytes: int) -> float:
+        if self.clock is None:
+            return 0.0
+        return self.clock.link.all_gather(nbytes, self.size)
+
+    def _exchange_seconds(self, sent_bytes: int, receive: Mapping[int, int]) -> float:
+        if self.clock is None:
+            return 0.0
+        return self.clock.link.exchange(max(sent_bytes, sum(receive.values())))
 
     @property
     def lost(self) -> list[int]:
         """The ranks that are lost, as far as this rank knows."""
-        seen = self.links.lost if self.links is not None else set()
-        return sorted(seen | (set(range(self.size)) - set(self.present)))
+        lost = set(range(self.size)) - set(self.present)
+        if self.links is not None:
+            lost |= self.links.lost
+        return sorted(lost)
 
     @property
     def now(self) -> float:
@@ -149,7 +175,10 @@ class World(ABC):
     def set_contributors(self, ranks: Sequence[int]) -> None:
         """Set the ranks that contribute to the current round, with equal weights. The others send zeros."""
         self.present = list(ranks)
-        self.weights = None if len(self.present) == self.size else {j: 1.0 / len(self.present) for j in self.present}
+        if len(self.present) == self.size:
+            self.weights = None
+        else:
+            self.weights = {j: 1.0 / len(self.present) for j in self.present}
 
     def begin_round(self, label: str) -> Pending:
         """Agree with the other ranks on the contributors of a round, see :attr:`leave_out`. Result: the contributors.

@@ -29,7 +29,9 @@ class Places:
     def __init__(
         self, tensors: Mapping[str, Tensor], slots: Mapping[str, Tensor], pinned: Collection[str] = ()
     ) -> None:
-        self.tensors, self.slots, self.pinned = dict(tensors), dict(slots), frozenset(pinned)
+        self.tensors = dict(tensors)
+        self.slots = dict(slots)
+        self.pinned = frozenset(pinned)
         self.optimizers: Sequence[Optimizer] = ()
         """Their fused kernels need states with the strides of the parameters."""
         self.copies = 0
@@ -53,12 +55,15 @@ class Places:
         """Make every tensor the contiguous view of its slot, with its present values."""
         away = [name for name, tensor, address in self._addresses if tensor.data_ptr() != address]
         if away:
-            self._locate()  # share_memory_() moves a whole buffer
+            # share_memory_() moves a whole buffer.
+            self._locate()
             away = [name for name in away if self.tensors[name].data_ptr() != self.slots[name].data_ptr()]
-            self.copies += bool(away)
+            if away:
+                self.copies += 1
         if self.special and not self._gathered:
             away = list(dict.fromkeys([*away, *self._strides, *self._homes]))
-            self._strides, self._homes = {}, {}
+            self._strides = {}
+            self._homes = {}
         if away:
             self._take(away)
 
@@ -66,7 +71,8 @@ class Places:
         shared = overlapping(self.tensors)
         values = {}
         for name in dict.fromkeys([*names, *shared]):
-            value, slot = self.tensors[name].data, self.slots[name]
+            value = self.tensors[name].data
+            slot = self.slots[name]
             if name in shared or name in self.pinned:
                 self._homes[name] = value
             elif value.stride() != slot.stride() and _is_dense(value):
@@ -74,9 +80,15 @@ class Places:
             in_other_slot = self._in_buffer(value) and value.data_ptr() != slot.data_ptr()
             values[name] = value.clone() if in_other_slot else value
         while values:
-            name, value = values.popitem()  # frees its memory
-            tensor, slot = self.tensors[name], self.slots[name]
-            slot.copy_(value.clone() if self._in_buffer(value) else value)
+            # Popping frees each value once it has been copied.
+            name, value = values.popitem()
+            tensor = self.tensors[name]
+            slot = self.slots[name]
+            if self._in_buffer(value):
+                # The value may be a permuted view of this very slot, and a copy must not overlap its source.
+                slot.copy_(value.clone())
+            else:
+                slot.copy_(value)
             tensor.data = slot
             if name in self._strides and tensor.is_leaf and _is_strided(tensor.grad):
                 tensor.grad = _like(slot, tensor.grad)
@@ -106,20 +118,27 @@ class Places:
         for name, value in values.items():
             self.tensors[name].data = self._homes[name].copy_(value)
         self._gathered = False
-        if replaced:  # as by the consensus model after training: the slots keep the replica's own weights
-            self._strides, self._homes, self.special = {}, {}, False
+        # The consensus model replaces the tensors after training; the slots then keep the replica's own weights.
+        if replaced:
+            self._strides = {}
+            self._homes = {}
+            self.special = False
 
 
 def overlapping(tensors: Mapping[str, Tensor]) -> set[str]:
-    """Return the names of the tensors whose memory overlaps that of another one."""
+    """Return the names of the tensors that share memory with another one."""
     spans = sorted((str(t.device), t.data_ptr(), _extent(t), name) for name, t in tensors.items() if _has_memory(t))
     found: set[str] = set()
-    device, end, longest = "", 0, ""
+    device = ""
+    end = 0
+    longest = ""
     for place, start, extent, name in spans:
         if place == device and start < end:
             found |= {name, longest}
         if place != device or start + extent > end:
-            device, end, longest = place, start + extent, name
+            device = place
+            end = start + extent
+            longest = name
     return found
 
 

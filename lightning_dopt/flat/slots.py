@@ -8,7 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from itertools import pairwise
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor
@@ -54,8 +55,11 @@ class Field:
         """Return the view of this tensor into a flat buffer with the same layout."""
         part = flat[self.offset : self.offset + self.numel]
         if len(self.shape) > 1:
-            return part.view(*self.shape)  # in half the time of view(self.shape)
-        return part if self.shape else part[0]
+            # This takes half the time of view(self.shape).
+            return part.view(*self.shape)
+        if self.shape:
+            return part
+        return part[0]
 
 
 class Lane:
@@ -87,12 +91,16 @@ class Lane:
 
 def real(tensor: Tensor) -> Tensor:
     """Return a complex tensor as a real view with a last dimension of 2, other tensors unchanged."""
-    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    if tensor.is_complex():
+        return torch.view_as_real(tensor)
+    return tensor
 
 
 def shaped(part: Tensor, like: Tensor) -> Tensor:
     """Invert :func:`real`."""
-    return torch.view_as_complex(part) if like.is_complex() else part
+    if like.is_complex():
+        return torch.view_as_complex(part)
+    return part
 
 
 def distinct(tensor: Tensor) -> Tensor:
@@ -126,26 +134,38 @@ def buckets(lane: Lane, nbytes: float, first_bytes: float = FIRST_BUCKET) -> lis
     """
     if nbytes <= 0:
         return [lane]
-    cuts, start, total = [0], 0, lane.numel
-    first = total - min(nbytes, first_bytes) / lane.live.itemsize
+    cuts = [0]
+    start = 0
+    last_bucket_from = lane.numel - min(nbytes, first_bytes) / lane.live.itemsize
     for field in lane.fields:
         end = field.offset + field.numel
-        full = (end - start) * lane.live.itemsize > nbytes
-        tail = field.offset >= first > start
-        if (full or tail) and field.offset > start:
+        overflows = (end - start) * lane.live.itemsize > nbytes
+        begins_last_bucket = start < last_bucket_from <= field.offset
+        if (overflows or begins_last_bucket) and field.offset > start:
             cuts.append(field.offset)
             start = field.offset
     offsets = [field.offset for field in lane.fields]
     found = []
-    for a, b in zip(cuts, [*cuts[1:], lane.numel], strict=True):
-        inside = lane.fields[bisect_left(offsets, a) : bisect_left(offsets, max(b, a + 1))]
-        found.append(Lane(lane.live[a:b], [Field(f.name, f.offset - a, f.shape) for f in inside]))
+    for start, end in pairwise([*cuts, lane.numel]):
+        # A bucket without elements still gets its empty tensors.
+        inside = lane.fields[bisect_left(offsets, start) : bisect_left(offsets, max(end, start + 1))]
+        fields = [Field(field.name, field.offset - start, field.shape) for field in inside]
+        found.append(Lane(lane.live[start:end], fields))
     return found
 
 
 def tracker_lane(lane: Lane) -> Lane:
     """Return a lane of zeros with the same layout, in the dtype of messages."""
     return Lane(torch.zeros(lane.numel, dtype=lane.message_dtype, device=lane.live.device), lane.fields)
+
+
+class _LaneKey(NamedTuple):
+    """What the tensors of one lane have in common."""
+
+    dtype: torch.dtype
+    device: torch.device
+    selected: tuple[bool, ...]
+    """For each selection, whether it contains them."""
 
 
 class FlatTensors:
@@ -170,26 +190,31 @@ class FlatTensors:
     ) -> None:
         self.tensors = dict(tensors)
         chosen = [frozenset(s) for s in selections]
-        groups: dict[tuple[torch.dtype, torch.device, tuple[bool, ...]], list[str]] = {}
-        for name, t in self.tensors.items():
-            groups.setdefault((t.dtype, t.device, tuple(name in s for s in chosen)), []).append(name)
-        self._groups: list[tuple[frozenset[str], Lane]] = []
+        by_lane: dict[_LaneKey, list[str]] = {}
+        for name, tensor in self.tensors.items():
+            selected = tuple(name in selection for selection in chosen)
+            by_lane.setdefault(_LaneKey(tensor.dtype, tensor.device, selected), []).append(name)
         by_buffer: dict[tuple[torch.dtype, torch.device], list[list[str]]] = {}
-        for (dtype, device, _), names in sorted(groups.items(), key=lambda g: (str(g[0][0]), str(g[0][1]), g[0][2])):
-            by_buffer.setdefault((dtype, device), []).append(names)
+        for key in sorted(by_lane, key=lambda key: (str(key.dtype), str(key.device), key.selected)):
+            by_buffer.setdefault((key.dtype, key.device), []).append(by_lane[key])
+        self._groups: list[tuple[frozenset[str], Lane]] = []
         for (dtype, device), parts in by_buffer.items():
             self._lay_out(dtype, device, parts)
         slots = {f.name: shaped(f.of(lane.live), self.tensors[f.name]) for lane in self.lanes for f in lane.fields}
+        # Of two tensors that share memory, Places keeps the value of the earlier one.
         most_synced = sorted(self.tensors, key=lambda name: -sum(name in s for s in chosen))
         self.places = Places({name: self.tensors[name] for name in most_synced}, slots, pinned)
 
     def _lay_out(self, dtype: torch.dtype, device: torch.device, parts: list[list[str]]) -> None:
+        """Allocate one buffer, with a lane for each list of names."""
         shapes = {name: real(self.tensors[name].detach()).shape for names in parts for name in names}
         flat = torch.empty(sum(shape.numel() for shape in shapes.values()), dtype=dtype.to_real(), device=device)
         start = 0
         for names in parts:
-            offset, fields = 0, []
-            for name in sorted(names, key=lambda n: self.tensors[n].numel() % _EVEN != 0):  # stable
+            offset = 0
+            fields = []
+            # Tensors that keep the alignment come first; the sort is stable.
+            for name in sorted(names, key=lambda n: self.tensors[n].numel() % _EVEN != 0):
                 field = Field(name, offset, shapes[name])
                 fields.append(field)
                 offset += field.numel
@@ -211,7 +236,7 @@ class FlatTensors:
         wanted = set(names)
         picked = [(group, lane) for group, lane in self._groups if group <= wanted]
         if set().union(*(group for group, _ in picked)) != wanted:
-            raise RefusalError("FlatTensors.select: these tensors are not complete lanes")
+            raise ValueError("FlatTensors.select: these tensors are not complete lanes")
         return [lane for _, lane in picked]
 
     def part(self, names: Iterable[str]) -> FlatTensors:
@@ -292,7 +317,8 @@ class FlatGradients:
     def gather(self) -> None:
         """Copy the gradients into the buffer, zeros for parameters without one."""
         with torch.no_grad():
-            copies, sources = [], []
+            copies = []
+            sources = []
             for k, (p, view) in enumerate(zip(self.parameters, self.views, strict=True)):
                 if p.grad is None:
                     view.zero_()
@@ -320,8 +346,10 @@ class FlatGradients:
         for k, (p, view) in enumerate(zip(self.parameters, self.views, strict=True)):
             if used is not None and not used[k]:
                 p.grad = None
+            elif k in self._sparse:
+                p.grad = view.to_sparse(1)
             else:
-                p.grad = view.to_sparse(1) if k in self._sparse else self._gradients[k]
+                p.grad = self._gradients[k]
 
 
 def has_mean(buffer: Tensor) -> bool:
@@ -344,17 +372,23 @@ class FlatBuffers:
         self._get: Callable[[], Mapping[str, Tensor]] = buffers if callable(buffers) else lambda: buffers
         found = self._get().items()
         chosen = {name: t for name, t in found if has_mean(t)}
-        fields, offset, dtype = [], 0, torch.float32
+        fields = []
+        offset = 0
+        dtype = torch.float32
         for name, t in chosen.items():
             part = distinct(real(t))
             fields.append(Field(name, offset, part.shape))
             offset += part.numel()
             dtype = torch.promote_types(dtype, part.dtype)
-        device = next(iter(chosen.values())).device if chosen else torch.device("cpu")
-        self._variances = [
-            (v, m) for v in chosen if v.endswith("running_var") and (m := v[: -len("var")] + "mean") in chosen
-        ]
-        if self._variances and device.type != "mps":  # which has no float64
+        device = next((buffer.device for buffer in chosen.values()), torch.device("cpu"))
+        self._variances: list[tuple[str, str]] = []
+        """The names of each running variance and of its mean."""
+        for name in chosen:
+            mean_name = name.removesuffix("var") + "mean"
+            if name.endswith("running_var") and mean_name in chosen:
+                self._variances.append((name, mean_name))
+        # MPS has no float64.
+        if self._variances and device.type != "mps":
             dtype = torch.float64
         self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
 
@@ -367,18 +401,14 @@ class FlatBuffers:
         """
         if not self.lane.fields:
             return {}
-        now, found = self._get(), {}
+        now = self._get()
+        found = {}
         for field in self.lane.fields:
-            buffer = distinct(real(now[field.name])) if field.name in now else None
-            if buffer is None or buffer.shape != field.shape:
-                has = (
-                    "was removed"
-                    if buffer is None
-                    else f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}"
-                )
-                raise RefusalError(
-                    f"buffer {field.name!r} {has}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
-                )
+            if field.name not in now:
+                raise _changed_buffer(field.name, "was removed")
+            buffer = distinct(real(now[field.name]))
+            if buffer.shape != field.shape:
+                raise _changed_buffer(field.name, f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}")
             found[field.name] = buffer
         return found
 
@@ -399,3 +429,9 @@ class FlatBuffers:
     def _moments(self) -> list[tuple[Tensor, Tensor]]:
         views = {f.name: f.of(self.lane.live) for f in self.lane.fields}
         return [(views[v], views[m]) for v, m in self._variances]
+
+
+def _changed_buffer(name: str, change: str) -> RefusalError:
+    return RefusalError(
+        f"buffer {name!r} {change}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
+    )
