@@ -7,6 +7,7 @@ from typing import Literal
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt._utils.part import Part
@@ -35,8 +36,8 @@ class Merge(Part, ABC):
 class Replace(Merge):
     """Replace the live tensor: ``live <- new``. Local progress since sending is lost."""
 
+    @override
     def __call__(self, live: Tensor, new: Tensor, sent: Tensor | None) -> None:
-        """See :class:`Merge`."""
         if new.data_ptr() != live.data_ptr():
             live.copy_(new)
 
@@ -54,8 +55,8 @@ class Lerp(Merge):
     def __init__(self, alpha: float = 0.5) -> None:
         self.alpha = check_float("Lerp", "alpha", alpha, 0.0, 1.0)
 
+    @override
     def __call__(self, live: Tensor, new: Tensor, sent: Tensor | None) -> None:
-        """See :class:`Merge`."""
         live.lerp_(new.to(live.dtype), 1.0 - self.alpha)
 
 
@@ -64,12 +65,15 @@ class Rebase(Merge):
 
     needs_sent = elementwise = True
 
+    @override
     def __call__(self, live: Tensor, new: Tensor, sent: Tensor | None) -> None:
-        """See :class:`Merge`."""
         if sent is None:
             raise RuntimeError("Rebase needs a copy of the live tensor from the time of sending")
         # difference first: keeps small progress in low precision, and an equal result changes nothing
-        live.add_(torch.sub(new, sent, out=sent) if new.dtype == sent.dtype else new - sent)
+        if new.dtype == sent.dtype:
+            live.add_(torch.sub(new, sent, out=sent))
+        else:
+            live.add_(new - sent)
 
 
 class Apply(Part, ABC):
@@ -115,7 +119,12 @@ class Blocking(Apply):
     def __init__(self, order: Literal["atc", "cta", "awc"] = "atc", merge: Merge | None = None) -> None:
         check_choice("Blocking", "order", order, ("atc", "cta", "awc"))
         self.order = order
-        self.merge = merge if merge is not None else (Rebase() if order == "awc" else Replace())
+        if merge is not None:
+            self.merge = merge
+        elif order == "awc":
+            self.merge = Rebase()
+        else:
+            self.merge = Replace()
         if order == "awc" and not isinstance(self.merge, Rebase):
             raise RefusalError(f"Blocking(merge={merge!r}): order='awc' needs Rebase(), leave merge out")
 
@@ -133,7 +142,9 @@ class Delay(Apply):
 
     def __init__(self, steps: int, merge: Merge | None = None) -> None:
         self.steps = check_int("Delay", "steps", steps, 1)
-        self.merge = merge if merge is not None else Rebase()
+        if merge is None:
+            merge = Rebase()
+        self.merge = merge
 
     @property
     def delay(self) -> int:  # type: ignore[override]
@@ -158,7 +169,9 @@ class OneRound(Apply):
     at_next_send = True
 
     def __init__(self, inflight: float | Literal["own_share"] = 0.0) -> None:
-        self.inflight = inflight if inflight == "own_share" else check_float("OneRound", "inflight", inflight, 0.0, 1.0)
+        if inflight != "own_share":
+            inflight = check_float("OneRound", "inflight", inflight, 0.0, 1.0)
+        self.inflight = inflight
         self.merge = Replace()
 
     def arguments(self) -> dict[str, object]:
@@ -170,6 +183,9 @@ class OneRound(Apply):
         """Whether the in-flight share is not zero."""
         return self.inflight != 0.0
 
+    @override
     def share(self, size: int) -> float:
         """Return the in-flight share as a number, for world size ``size``."""
-        return 1.0 / size if self.inflight == "own_share" else float(self.inflight)
+        if self.inflight == "own_share":
+            return 1.0 / size
+        return float(self.inflight)

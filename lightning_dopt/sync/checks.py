@@ -34,7 +34,9 @@ def check_storage(plan: Plan) -> None:
         raise RefusalError(
             f"Plan(state_dtype={plan.state_dtype!r}): this plan has no ErrorFeedback and no outer SGD with momentum"
         )
-    outers = [sync for sync in plan if sync.outer is not None] if plan.shard_outer else []
+    outers = []
+    if plan.shard_outer:
+        outers = [sync for sync in plan if sync.outer is not None]
     if plan.shard_outer and not (outers and all(map(_divides, outers)) and not plan.corrections):
         raise RefusalError(
             "Plan(shard_outer=True): needs sites with equal anchors, an elementwise outer optimizer and no corrections, as in "
@@ -75,7 +77,8 @@ def _divides(sync: Sync) -> bool:
 
 def check_sync(sync: Sync) -> None:
     """Refuse components that do not fit together, whatever the world size is."""
-    slot, (compressor, _) = sync.what.slot, as_compressor(sync.codec)
+    slot = sync.what.slot
+    (compressor, _) = as_compressor(sync.codec)
     if slot == "gradients":
         _check_gradients(sync)
     if slot != "parameters" and sync.outer is not None:
@@ -190,7 +193,8 @@ def _check_transport(sync: Sync) -> None:
 
 
 def _check_apply(sync: Sync) -> None:
-    delay, period = sync.apply.delay, sync.when.period
+    delay = sync.apply.delay
+    period = sync.when.period
     if delay and (period is None or delay >= period):
         raise RefusalError(
             f"Sync(when={sync.when!r}, apply={sync.apply!r}): the delay must be shorter than the period of an Every"
@@ -275,7 +279,9 @@ def depends_on_size(apply: Apply) -> bool:
 
 def warn_of_delay(sync: Sync, n: int, stacklevel: int) -> None:
     """Warn if outer learning rate and momentum are unstable in directions in which a round converges."""
-    sgd = sync.outer.as_sgd() if sync.outer is not None else None
+    if sync.outer is None:
+        return
+    sgd = sync.outer.as_sgd()
     if sgd is None:
         return
     rate, momentum, nesterov = sgd
@@ -294,7 +300,9 @@ def warn_of_delay(sync: Sync, n: int, stacklevel: int) -> None:
 def warn_of_momentum(sync: Sync, n: int) -> None:
     """Warn if outer momentum makes replicas diverge over random groups (bound of NoLoCo, for zero gradients and ``n`` ranks)."""
     size = sync.topology.group_size
-    pulled = sync.outer.group_pull() if sync.outer is not None else None
+    if sync.outer is None:
+        return
+    pulled = sync.outer.group_pull()
     if size is None or pulled is None:
         return
     name, pull, alpha = pulled

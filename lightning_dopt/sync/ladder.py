@@ -1,13 +1,15 @@
 """The settings among which a plan with ``fit_link`` moves, and the rule that chooses one from measured times.
 
-The model has :data:`FRAGMENTS` fragments, which take turns on the link: one travels while the ranks take the steps of a *turn*.
-A *rung* is a length of the turn, a number of bits, and how soon a fragment is applied. Rungs are ordered by their loss: a later
-apply costs less than fewer bits, and fewer bits less than longer rounds.
+The model has :data:`FRAGMENTS` fragments, which are sent one after the other. An *interval* is the optimizer steps from the send of
+one fragment to that of the next, so a round has :data:`FRAGMENTS` intervals.
+
+A *rung* is a length of the interval, a number of bits, and how soon a fragment is applied. Rungs are ordered by their loss: a later
+apply costs less than fewer bits, and fewer bits less than longer rounds. To go *down* is to take a later rung, which sends less.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
@@ -20,13 +22,13 @@ TURNS = (2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 BITS = (4, 1)
 
 WAITING = 0.02
-"""Share of a turn that ranks may wait for the link."""
+"""Share of an interval that ranks may wait for the link."""
 ENCODING = 0.035
-"""Share of a turn that forming, packing and applying a message may take."""
+"""Share of an interval that forming, packing and applying a message may take."""
 LONGEST_FOR_DEVICE = 4
-"""Longest turn that is taken for the sake of :data:`ENCODING`; beyond it the loss rises faster than the time falls."""
+"""Longest interval that is taken for the sake of :data:`ENCODING`; beyond it the loss rises faster than the time falls."""
 NOISE = 0.003
-"""Seconds of a turn that are ignored: the scheduling of threads, which toy models would take for a slow link."""
+"""Seconds of an interval that are ignored: the scheduling of threads, which toy models would take for a slow link."""
 LOST = 0.5
 """Seconds that a rung must have lost before it is left. So short runs on fast links stay on the first, and are reproducible."""
 DOWN, UP = 1.1, 1.3
@@ -34,7 +36,7 @@ DOWN, UP = 1.1, 1.3
 BURST = 2.0
 """Further factor on the travel in one bit before four are taken: shaped links let short messages through faster than their rate."""
 MOST_PATIENCE = 64
-"""Most turns that a higher rung must have fitted before it is taken."""
+"""Most intervals that a higher rung must have fitted before it is taken."""
 
 
 class Rung(NamedTuple):
@@ -45,28 +47,34 @@ class Rung(NamedTuple):
     bits: int
     """Bits per parameter in a message."""
     early: bool = False
-    """Whether the turn is long for the device's sake alone, so that the link needs only the shortest turn's steps of it."""
+    """Whether a fragment is applied after the steps of the shortest interval. That suits a slow device on a fast link."""
 
     @property
     def overlap(self) -> int:
         """Optimizer steps from the send of a fragment to its apply."""
-        return TURNS[0] if self.early else self.turn
+        if self.early:
+            return TURNS[0]
+        return self.turn
 
     @property
     def options(self) -> dict[str, int]:
-        """The arguments of ``slow_link`` that pin it."""
+        """The arguments of ``slow_link`` that fix this setting."""
         return {"sync_every": FRAGMENTS * self.turn, "fragments": FRAGMENTS, "overlap": self.overlap, "bits": self.bits}
 
     def __str__(self) -> str:
-        return f"rounds of {FRAGMENTS * self.turn} steps in {self.bits} bit{'s' * (self.bits > 1)}"
+        unit = "bits" if self.bits > 1 else "bit"
+        return f"rounds of {FRAGMENTS * self.turn} steps in {self.bits} {unit}"
 
 
-RUNGS = tuple(
-    Rung(turn, bits, early)
-    for turn in TURNS
-    for bits in BITS
-    for early in ((True, False) if TURNS[0] < turn <= LONGEST_FOR_DEVICE else (False,))
-)
+def _all_rungs() -> Iterator[Rung]:
+    for interval in TURNS:
+        for bits in BITS:
+            if TURNS[0] < interval <= LONGEST_FOR_DEVICE:
+                yield Rung(interval, bits, early=True)
+            yield Rung(interval, bits)
+
+
+RUNGS = tuple(_all_rungs())
 """Best first."""
 
 
@@ -75,7 +83,9 @@ def codec_of(bits: int) -> ErrorFeedback:
 
     Signs leave out a third of the energy. Sent in full a round later, that much old change costs more than it brings.
     """
-    return ErrorFeedback(E3M0()) if bits == 4 else ErrorFeedback(Sign(512), decay=0.5)
+    if bits == 4:
+        return ErrorFeedback(E3M0())
+    return ErrorFeedback(Sign(512), decay=0.5)
 
 
 def rotating_codec() -> ErrorFeedback:
@@ -88,7 +98,7 @@ def rotating_codec() -> ErrorFeedback:
 
 
 class Sample(NamedTuple):
-    """The times of one turn, in seconds."""
+    """The times of one interval, in seconds."""
 
     travel: float
     """From the send of the message to its arrival, per bit of a parameter."""
@@ -104,42 +114,45 @@ def waiting(travel: float, hops: int, overlap: int, step: float) -> float:
     return sum(max(0.0, travel / hops - (last - first) * step) for first, last in pairwise(ends))
 
 
-def excess(rung: Rung, sample: Sample, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
-    """Return the seconds that a turn would lose beyond what is tolerated; the rung fits if that is not positive.
+def excess(rung: Rung, times: Sample, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
+    """Return the seconds that an interval would lose beyond what is tolerated; the rung fits if that is not positive.
 
-    ``latency`` is the time that a message takes besides ``sample.travel``, whatever its bits.
+    ``latency`` is the time that a message takes besides ``times.travel``, whatever its bits.
     """
-    seconds = rung.turn * sample.step
-    travel = margin * sample.travel * rung.bits + margin * latency
-    link = waiting(travel, hops, rung.overlap, sample.step) - WAITING * seconds - NOISE
+    seconds = rung.turn * times.step
+    travel = margin * times.travel * rung.bits + margin * latency
+    link = waiting(travel, hops, rung.overlap, times.step) - WAITING * seconds - NOISE
     if rung.turn >= LONGEST_FOR_DEVICE:
         return link
-    device = margin * sample.encoding - ENCODING * seconds - NOISE
+    device = margin * times.encoding - ENCODING * seconds - NOISE
     return max(link, device, link + device)
 
 
 def first_fit(
-    sample: Sample, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS, latency: float = 0.0
+    times: Sample, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS, latency: float = 0.0
 ) -> Rung:
     """Return the best rung that fits, or the last."""
-    return next((rung for rung in rungs if excess(rung, sample, hops, margin, latency) <= 0.0), rungs[-1])
+    for rung in rungs:
+        if excess(rung, times, hops, margin, latency) <= 0.0:
+            return rung
+    return rungs[-1]
 
 
 @dataclass
 class Ladder:
-    """Chooses the rung. Equal samples give equal choices, so ranks that share their samples need not share the choice.
+    """Chooses the rung. Equal times give equal choices, so ranks that share their times need not share the choice.
 
-    It goes down once a rung has lost :data:`LOST` seconds in at least two turns, or in the first. It goes up after a round in
-    which a better rung would have fitted every turn. Each time that it had to come down again soon, that wait doubles.
+    It goes down once a rung has lost :data:`LOST` seconds in at least two intervals, or in the very first. It goes up after a round
+    in which a better rung would have fitted every interval. Each time that it has to come down again soon, that wait doubles.
 
     Attributes:
         index: Index of the present rung in :data:`RUNGS`.
-        recent: The samples of the last round.
-        lost: Seconds of :func:`excess`, less what later turns had to spare.
-        wanted: Indices of the rungs that the last two turns with an excess called for.
-        better: Indices of the better rungs that the last turns would have allowed, without a gap.
-        patience: Turns that a better rung must fit.
-        since_up: Turns since the last move, if it went up.
+        recent: The times of the intervals of the last round.
+        lost: Seconds of :func:`excess`, less what later intervals had to spare.
+        wanted: Indices of the rungs that the last two intervals with an excess called for.
+        better: Indices of the better rungs that the last intervals would have allowed, without a gap.
+        patience: Number of intervals that a better rung must fit.
+        since_up: Number of intervals since the last move, if it went up.
     """
 
     index: int = 0
@@ -155,53 +168,75 @@ class Ladder:
         """The present rung."""
         return RUNGS[self.index]
 
-    def observe(self, sample: Sample, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
-        """Take the sample of a turn, and move if it is time.
+    def observe(self, times: Sample, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
+        """Take the times of an interval, and move if it is time.
 
         Args:
-            sample: The same on all ranks.
+            times: The same on all ranks.
             hops: Transfers of a message, one after the other.
             keep_zeros: Whether signs are ruled out, because they would move masked elements.
             latency: Seconds of a message that fewer bits would not shorten.
         """
-        first = not self.recent
-        self.recent = [*self.recent, sample][-FRAGMENTS:]
-        # A validation lengthens one step, and a compilation one encoding.
-        sample = Sample(sample.travel, min(s.step for s in self.recent), median(s.encoding for s in self.recent))
-        rungs = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
-        down = RUNGS.index(first_fit(sample, hops, DOWN, rungs, latency))
-        longer = sample._replace(travel=BURST * sample.travel)
-        fitting = [
-            rung
-            for rung in rungs
-            if excess(rung, longer if rung.bits > self.rung.bits else sample, hops, UP, latency) <= 0.0
-        ]
-        up = RUNGS.index(fitting[0] if fitting else rungs[-1])
-        over = excess(self.rung, sample, hops, latency=latency)
-        self.lost = max(0.0, self.lost + over)
-        if over > 0.0:
-            self.wanted = [*self.wanted, down][-2:]
-        elif not self.lost:
-            self.wanted = []
-        self.better = [*self.better, up] if up < self.index else []
-        if self.since_up is not None:
-            self.since_up += 1
-        if self.rung not in rungs:
+        is_first = not self.recent
+        self.recent = [*self.recent, times][-FRAGMENTS:]
+        # Ignore outliers: a validation lengthens one step, and a compilation one encoding.
+        step = min(each.step for each in self.recent)
+        encoding = median(each.encoding for each in self.recent)
+        times = Sample(times.travel, step, encoding)
+
+        allowed = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
+        down = RUNGS.index(first_fit(times, hops, DOWN, allowed, latency))
+        up = RUNGS.index(self._first_safe_fit(times, hops, allowed, latency))
+        self._record(excess(self.rung, times, hops, latency=latency), down, up)
+
+        is_too_slow = self.lost > LOST and (is_first or len(self.wanted) == 2)
+        if self.rung not in allowed:
             self._move(down)
-        elif self.lost > LOST and (first or len(self.wanted) == 2) and min(self.wanted) > self.index:
+        elif is_too_slow and min(self.wanted) > self.index:
             self._move(min(self.wanted))
         elif len(self.better) >= self.patience:
             self._move(max(self.better))
 
+    def _first_safe_fit(self, times: Sample, hops: int, rungs: Sequence[Rung], latency: float) -> Rung:
+        """Return the best rung that fits with the margins for going up, or the last."""
+        for rung in rungs:
+            expected = times
+            if rung.bits > self.rung.bits:
+                expected = times._replace(travel=BURST * times.travel)
+            if excess(rung, expected, hops, UP, latency) <= 0.0:
+                return rung
+        return rungs[-1]
+
+    def _record(self, seconds_lost: float, down: int, up: int) -> None:
+        """Add the evidence of one interval: its excess, and the rungs that it suggests for a move down or up."""
+        # The lists are replaced and not changed, because state_dict() returns them without a copy.
+        self.lost = max(0.0, self.lost + seconds_lost)
+        if seconds_lost > 0.0:
+            self.wanted = [*self.wanted, down][-2:]
+        elif self.lost == 0.0:
+            self.wanted = []
+        if up < self.index:
+            self.better = [*self.better, up]
+        else:
+            self.better = []
+        if self.since_up is not None:
+            self.since_up += 1
+
     def _move(self, index: int) -> None:
-        if index > self.index and self.since_up is not None and self.since_up <= 4 * self.patience:
+        went_up_recently = self.since_up is not None and self.since_up <= 4 * self.patience
+        if index > self.index and went_up_recently:
             self.patience = min(2 * self.patience, MOST_PATIENCE)
-        self.since_up = 0 if index < self.index else None
-        self.index, self.lost, self.wanted, self.better = index, 0.0, [], []
+        self.since_up = None
+        if index < self.index:
+            self.since_up = 0
+        self.index = index
+        self.lost = 0.0
+        self.wanted = []
+        self.better = []
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values."""
-        return vars(self) | {"recent": [list(sample) for sample in self.recent]}
+        return vars(self) | {"recent": [list(times) for times in self.recent]}
 
     @classmethod
     def from_state_dict(cls, state: dict[str, Any]) -> Ladder:

@@ -35,10 +35,13 @@ class LocalSteps(Part):
     def __init__(self, steps: int, dynamic: bool = False, speeds: Sequence[float] | None = None) -> None:
         self.steps = check_int("LocalSteps", "steps", steps, 1)
         self.dynamic = check_flag("LocalSteps", "dynamic", dynamic)
-        self.speeds = speeds if speeds is None else [float(v) for v in speeds]
-        if speeds is not None and not dynamic:
+        self.speeds: list[float] | None = None
+        if speeds is None:
+            return
+        self.speeds = [float(speed) for speed in speeds]
+        if not dynamic:
             raise RefusalError(f"LocalSteps(speeds={speeds!r}): has no effect without dynamic=True")
-        if self.speeds is not None and not (self.speeds and min(self.speeds) > 0.0):
+        if not (self.speeds and min(self.speeds) > 0.0):
             raise RefusalError(f"LocalSteps(speeds={speeds!r}): must be positive numbers, one per rank")
 
     def of(self, speed: float, fastest: float) -> int:
@@ -60,8 +63,14 @@ class Turns:
 
     def __init__(self, steps: int) -> None:
         self.steps = steps
-        self._expected, self._communicated, self._local = 1, 0, 0
-        self._last_step, self._last_result = -1, True
+        self._expected = 1
+        """Steps with communication that this round is expected to have."""
+        self._communicated = 0
+        """Steps of this round so far with communication."""
+        self._local = 0
+        """Steps of this round so far without communication, whether taken or skipped."""
+        self._last_step = -1
+        self._last_result = True
 
     def takes(self, step: int, share: int, communicates: bool) -> bool:
         """Return whether the rank takes optimizer step ``step``. Call it for each step in order.
@@ -73,9 +82,13 @@ class Turns:
         """
         if step == self._last_step:
             return self._last_result
-        if (step - 1) % self.steps == 0:
-            self._expected, self._communicated, self._local = self._communicated if step > self.steps else 1, 0, 0
-        self._last_step, self._last_result = step, communicates or self._takes_local(share)
+        begins_round = (step - 1) % self.steps == 0
+        if begins_round:
+            self._expected = self._communicated if step > self.steps else 1
+            self._communicated = 0
+            self._local = 0
+        self._last_step = step
+        self._last_result = communicates or self._takes_local(share)
         if communicates:
             self._communicated += 1
         else:
@@ -83,10 +96,15 @@ class Turns:
         return self._last_result
 
     def _takes_local(self, share: int) -> bool:
-        available, wanted = self.steps - self._expected, max(0, share - self._expected)
-        if self._local >= available:  # fewer steps with communication than in the previous round
+        available = self.steps - self._expected
+        wanted = max(0, share - self._expected)
+        # This round has fewer steps with communication than the previous one.
+        if self._local >= available:
             return share == self.steps
-        return (self._local + 1) * wanted // available > self._local * wanted // available
+        # Spread the wanted steps evenly: take one whenever their quota reaches the next whole number.
+        quota_before = self._local * wanted // available
+        quota_after = (self._local + 1) * wanted // available
+        return quota_after > quota_before
 
     def state_dict(self) -> dict[str, int]:
         """Return the position within the round."""
@@ -94,5 +112,7 @@ class Turns:
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Restore the position within the round."""
-        self._expected, self._communicated, self._local = state["communicates"], state["heard"], state["free"]
+        self._expected = state["communicates"]
+        self._communicated = state["heard"]
+        self._local = state["free"]
         self._last_step = -1

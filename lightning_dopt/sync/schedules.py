@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 
+from typing_extensions import override
+
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.part import Part
 from lightning_dopt._utils.random import uniform
@@ -97,10 +99,11 @@ class Every(When):
     def __init__(self, n: int = 1, offset: int = 0) -> None:
         self.n = check_int("Every", "n", n, 1)
         self.offset = check_int("Every", "offset", offset, 0)
-        self.period, self.rate = self.n, 1.0 / self.n
+        self.period = self.n
+        self.rate = 1.0 / self.n
 
+    @override
     def due(self, step: int) -> bool:
-        """See :meth:`When.due`."""
         return step > self.offset and (step - self.offset) % self.n == 0
 
 
@@ -120,8 +123,8 @@ class Bernoulli(When):
         self.seed = check_int("Bernoulli", "seed", seed, 0)
         self.rate = self.p
 
+    @override
     def due(self, step: int) -> bool:
-        """See :meth:`When.due`."""
         return uniform(self.seed, step) < self.p
 
 
@@ -147,20 +150,25 @@ class Drifted(When):
 
     def __init__(self, threshold: float, when: When | None = None, relative: bool = False) -> None:
         self.threshold = check_float("Drifted", "threshold", threshold, 0.0, open_low=True)
-        self.when = _unmeasured("Drifted", when if when is not None else Every(1))
+        if when is None:
+            when = Every(1)
+        self.when = _unmeasured("Drifted", when)
         self.relative = relative
 
+    @override
     def due(self, step: int) -> bool:
         """Return whether the distance is measured at ``step``; the engine decides whether a sync follows."""
         return self.when.due(step)
 
+    @override
     def too_far(self, distance: float, norm: float) -> bool:
-        """See :meth:`When.too_far`."""
-        return distance > self.threshold * (norm if self.relative else 1.0)
+        if self.relative:
+            return distance > self.threshold * norm
+        return distance > self.threshold
 
     @property
+    @override
     def candidates(self) -> When:
-        """See :attr:`When.candidates`."""
         return self.when
 
 
@@ -192,12 +200,13 @@ class ByBytes(When):
             raise RefusalError(f"ByBytes(n={n}, least={least}): the shortest round cannot be longer than the first")
         self.rate = 1.0 / self.n  # of messages as they start
 
+    @override
     def due(self, step: int) -> bool:
         """Return whether a sync is possible at ``step``; the engine determines the end of the round."""
         return step >= 1
 
+    @override
     def length(self, lr: float, step: int, share: float = 1.0) -> int:
-        """See :meth:`When.length`."""
         return max(self.least, math.ceil(self.n * share))
 
 
@@ -226,10 +235,12 @@ class ByRank(When):
             raise RefusalError(f"ByRank(n={n}, least={least}): the shortest round cannot be longer than the first")
         self.rate = 1.0 / self.n  # of the first rounds
 
+    @override
     def due(self, step: int) -> bool:
         """Return whether a sync is possible at ``step``; the engine determines the end of the round."""
         return step >= 1
 
+    @override
     def length(self, lr: float, step: int, share: float = 1.0) -> int:
         """See :meth:`When.length`; ``share`` is ``(r_1 - r) / r_1``."""
         return max(self.least, round(self.n * share))
@@ -265,21 +276,26 @@ class QSR(When):
         self.base = check_int("QSR", "base", base, 1)
         self.power = check_float("QSR", "power", power, 0.0, open_low=True)
         self.warmup = check_int("QSR", "warmup", warmup, 0)
-        self.steps = steps if steps is None else check_int("QSR", "steps", steps, 1)
+        if steps is not None:
+            steps = check_int("QSR", "steps", steps, 1)
+        self.steps = steps
         self.rate = 1.0 / self.base  # while the learning rate is high
 
+    @override
     def due(self, step: int) -> bool:
         """Return whether a sync is possible at ``step``; the engine determines the end of the round."""
         return step >= 1
 
+    @override
     def length(self, lr: float, step: int, share: float = 1.0) -> int:
-        """See :meth:`When.length`."""
         length = self.base
         if lr > 0 and step >= self.warmup:
             ratio = self.alpha / lr
             grown = min(ratio, _FOREVER ** (1.0 / self.power)) ** self.power
             length = max(self.base, int(grown))
-        return length if self.steps is None else max(1, min(length, self.steps - step))
+        if self.steps is None:
+            return length
+        return max(1, min(length, self.steps - step))
 
 
 _FOREVER = 1e9
@@ -308,10 +324,12 @@ class After(When):
         self.start = check_int("After", "start", start, 0)
         self.when = _unmeasured("After", when)
         self.begins = self.start + when.begins
-        self.ends = None if when.ends is None else self.start + when.ends
+        self.ends = None
+        if when.ends is not None:
+            self.ends = self.start + when.ends
 
+    @override
     def due(self, step: int) -> bool:
-        """See :meth:`When.due`."""
         return step > self.start and self.when.due(step - self.start)
 
 
@@ -332,10 +350,13 @@ class Until(When):
     def __init__(self, stop: int, when: When) -> None:
         self.stop = check_int("Until", "stop", stop, 1)
         self.when = _unmeasured("Until", when)
-        self.begins, self.ends = when.begins, self.stop if when.ends is None else min(self.stop, when.ends)
+        self.begins = when.begins
+        self.ends = self.stop
+        if when.ends is not None:
+            self.ends = min(self.stop, when.ends)
 
+    @override
     def due(self, step: int) -> bool:
-        """See :meth:`When.due`."""
         return step <= self.stop and self.when.due(step)
 
 
@@ -353,14 +374,17 @@ class Either(When):
     """
 
     def __init__(self, one: When, other: When) -> None:
-        self.one, self.other = _unmeasured("Either", one), _unmeasured("Either", other)
+        self.one = _unmeasured("Either", one)
+        self.other = _unmeasured("Either", other)
         if one.at_end or other.at_end:
             raise RefusalError("Either(AtEnd()): AtEnd has no steps to combine; use a separate sync for it")
         self.begins = min(one.begins, other.begins)
-        self.ends = None if one.ends is None or other.ends is None else max(one.ends, other.ends)
+        self.ends = None
+        if one.ends is not None and other.ends is not None:
+            self.ends = max(one.ends, other.ends)
 
+    @override
     def due(self, step: int) -> bool:
-        """See :meth:`When.due`."""
         return self.one.due(step) or self.other.due(step)
 
 
@@ -370,6 +394,7 @@ class AtEnd(When):
     at_end = True
     rate = 0.0
 
+    @override
     def due(self, step: int) -> bool:
         """Return ``False``: the sync is never due during training."""
         return False

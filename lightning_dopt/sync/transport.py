@@ -88,16 +88,26 @@ class TwoPhase:
         results: Compressor | None = None,
     ) -> None:
         compressor, memory = as_compressor(codec)
-        self.size, self.rank, self.checksum_bytes = size, rank, checksum_bytes
+        self.size = size
+        self.rank = rank
+        self.checksum_bytes = checksum_bytes
         self.chunks = _chunks(compressor, memory, parts, shapes, like.dtype.itemsize, size)
-        self.results = _repacked(self.chunks, results) if results is not None else self.chunks
+        self.results = self.chunks
         """The chunks in the second phase."""
+        if results is not None:
+            self.results = _repacked(self.chunks, results)
         self.mine = self.chunks[rank]
-        self.relay = memory.relay() if memory is not None else None
-        self.state = self.relay.state(like[self.mine.first : self.mine.last]) if self.relay is not None else {}
+        self.relay: Memory | None = None
+        """The error memory of the second compression."""
+        self.state: dict[str, Tensor] = {}
+        if memory is not None:
+            self.relay = memory.relay()
+        if self.relay is not None:
+            self.state = self.relay.state(like[self.mine.first : self.mine.last])
 
     def encode(self, value: Tensor, seed: int) -> list[Tensor]:
         """Encode the message of this rank, one payload per chunk."""
+        # Chunk j has the key 2 j in the first phase, and 2 j + 1 in the second.
         seeds = [key(seed, 2 * j) for j in range(self.size)]
         return [
             chunk.encode(value[chunk.first : chunk.last], s, key(s, self.rank))
@@ -106,73 +116,94 @@ class TwoPhase:
 
     def decode(self, payloads: Sequence[Tensor], seed: int, out: Tensor, phase: int = 0) -> Tensor:
         """Decode the chunks of a message into ``out``; ``phase`` is 0 for the first and 1 for the second."""
-        out.zero_()
+        self.decode_add(payloads, seed, out.zero_(), 1.0, phase)
+        return out
+
+    def decode_add(self, payloads: Sequence[Tensor], seed: int, out: Tensor, weight: float, phase: int = 0) -> None:
+        """Add ``weight`` times the decoded chunks of a message to ``out``."""
         chunks = self.results if phase else self.chunks
         for j, (chunk, payload) in enumerate(zip(chunks, payloads, strict=True)):
             if chunk.nbytes:
-                chunk.decode_add(payload, out[chunk.first : chunk.last], 1.0, key(seed, 2 * j + phase))
-        return out
+                chunk.decode_add(payload, out[chunk.first : chunk.last], weight, key(seed, 2 * j + phase))
+
+    @cached_property
+    def is_unscaled(self) -> bool:
+        """Whether the memory scales no piece of the first phase."""
+        packings = [chunk.packing for chunk in self.chunks if chunk.packing is not None]
+        return all(piece.scale == 1.0 for packing in packings for piece in packing.pieces)
 
     def communicate(
         self, payloads: Sequence[Tensor], seed: int, combine: Combine, swap: Swap, out: Tensor
     ) -> Comm[Tensor]:
         """Run both phases and return the result in ``out``."""
         others = [j for j in range(self.size) if j != self.rank]
-        filled = [j for j in others if self.chunks[j].nbytes]
+        owners = [j for j in others if self.chunks[j].nbytes]
         sources = others if self.mine.nbytes else []
-        got = {self.rank: payloads[self.rank]}
+
+        # First phase: each chunk goes to the rank that owns it. Empty chunks are not sent.
+        received = {self.rank: payloads[self.rank]}
         if self.size > 1:
             mine = self.mine
-            got |= yield from swap(
-                {j: payloads[j] for j in filled},
+            received |= yield from swap(
+                {j: payloads[j] for j in owners},
                 dict.fromkeys(sources, mine.nbytes),
                 dict.fromkeys(sources, mine.packing),
             )
-        means = {self.rank: self._mean(got, seed, combine, out[self.mine.first : self.mine.last])}
+
+        # Second phase: each owner sends the mean of its chunk to all ranks.
+        means = {self.rank: self._mean(received, seed, combine, out[self.mine.first : self.mine.last])}
         if self.size > 1:
             means |= yield from swap(
                 dict.fromkeys(sources, means[self.rank]),
-                {j: self.results[j].nbytes for j in filled},
-                {j: self.results[j].packing for j in filled},
+                {j: self.results[j].nbytes for j in owners},
+                {j: self.results[j].packing for j in owners},
             )
         empty = means[self.rank][:0]
         return self.decode([means.get(j, empty) for j in range(self.size)], seed, out, phase=1)
 
-    def _mean(self, got: Mapping[int, Tensor], seed: int, combine: Combine, out: Tensor) -> Tensor:
+    def _mean(self, received: Mapping[int, Tensor], seed: int, combine: Combine, out: Tensor) -> Tensor:
         """Return this rank's chunk of the mean, encoded again; ``out`` is a temporary buffer of the chunk's length."""
-        chunk = self.mine
-        if not chunk.nbytes:
-            return got[self.rank]
-        before, after = key(seed, 2 * self.rank), key(seed, 2 * self.rank + 1)
-        combine(
-            [(1.0 / self.size, partial(_decode, chunk, got[j], before)) for j in range(self.size)],
-            out.zero_(),
-        )
-        value = self.relay.load(out, self.state) if self.relay is not None else out
+        if not self.mine.nbytes:
+            return received[self.rank]
+        first_seed = key(seed, 2 * self.rank)
+        decoders = [(1.0 / self.size, partial(_decode, self.mine, received[j], first_seed)) for j in range(self.size)]
+        combine(decoders, out.zero_())
+
+        value = out
+        if self.relay is not None:
+            value = self.relay.load(out, self.state)
         chunk = self.results[self.rank]
-        packed = chunk.encode(value, after, key(after, self.rank))
+        second_seed = key(seed, 2 * self.rank + 1)
+        payload = chunk.encode(value, second_seed, key(second_seed, self.rank))
         if self.relay is not None:
             own = torch.zeros_like(value)
-            chunk.decode_add(packed, own, 1.0, after)
+            chunk.decode_add(payload, own, 1.0, second_seed)
             self.relay.sent(own, self.state)
-        return packed
+        return payload
 
     @cached_property
     def loads(self) -> list[tuple[int, int]]:
         """The bytes that each rank sends in the first and in the second phase."""
-        first, second = (
-            [chunk.nbytes + self.checksum_bytes if chunk.nbytes else 0 for chunk in chunks]
-            for chunks in (self.chunks, self.results)
-        )
+        first = [self._bytes_sent(chunk) for chunk in self.chunks]
+        second = [self._bytes_sent(chunk) for chunk in self.results]
         total = sum(first)
         return [(total - own, (self.size - 1) * result) for own, result in zip(first, second, strict=True)]
+
+    def _bytes_sent(self, chunk: Chunk) -> int:
+        if not chunk.nbytes:
+            return 0
+        return chunk.nbytes + self.checksum_bytes
 
 
 def _repacked(chunks: Sequence[Chunk], codec: Compressor) -> list[Chunk]:
     """The same elements with another compressor."""
     packing_of = cache(lambda length: Packing([(codec, [0])], [(length,)]))
-    packed = ((chunk, packing_of(chunk.last - chunk.first)) for chunk in chunks)
-    return [Chunk(chunk.first, chunk.last, packing, packing.nbytes if chunk.nbytes else 0) for chunk, packing in packed]
+    repacked = []
+    for chunk in chunks:
+        packing = packing_of(chunk.last - chunk.first)
+        nbytes = packing.nbytes if chunk.nbytes else 0
+        repacked.append(Chunk(chunk.first, chunk.last, packing, nbytes))
+    return repacked
 
 
 def _decode(chunk: Chunk, payload: Tensor, seed: int, out: Tensor, weight: float) -> None:
@@ -187,24 +218,28 @@ def _chunks(
     itemsize: int,
     n: int,
 ) -> list[Chunk]:
+    """Split a message into one chunk for each of ``n`` ranks."""
     total = sum(numel(shape) for shape in shapes)
     if compressor.exact:
         return [Chunk(a, b, None, (b - a) * itemsize) for a, b in _even(total, n)]
     scale = memory.scale if memory is not None else None
-    if len(parts) == 1 and not parts[0][0].layerwise:
-        packing_of = cache(lambda length: Packing([(parts[0][0], [0])], [(length,)], scale))  # few lengths occur
-        found = []
-        for first, last in _even(total, n):
-            packing = packing_of(last - first)
-            found.append(Chunk(first, last, packing, packing.nbytes if last > first else 0))
-        return found
-    return _whole_tensors(parts, shapes, scale, n)
+    codecs = [codec for codec, _ in parts]
+    if len(codecs) != 1 or codecs[0].layerwise:
+        return _whole_tensors(parts, shapes, scale, n)
+    # Only a few lengths occur, however many ranks there are.
+    packing_of = cache(lambda length: Packing([(codecs[0], [0])], [(length,)], scale))
+    chunks = []
+    for first, last in _even(total, n):
+        packing = packing_of(last - first)
+        nbytes = packing.nbytes if last > first else 0
+        chunks.append(Chunk(first, last, packing, nbytes))
+    return chunks
 
 
 def _even(total: int, n: int) -> list[tuple[int, int]]:
     """Split ``total`` elements into ``n`` ranges with multiples of eight elements, for packed bits, except at the end."""
-    eighths = -(-total // 8)
-    cuts = [min(8 * (eighths * j // n), total) for j in range(n + 1)]
+    groups_of_eight = -(-total // 8)
+    cuts = [min(8 * (groups_of_eight * j // n), total) for j in range(n + 1)]
     return list(pairwise(cuts))
 
 
@@ -215,11 +250,15 @@ def _whole_tensors(
     codec_of = {i: codec for codec, members in parts for i in members}
     cost = [codec_of[i].payload_bytes(shape) for i, shape in enumerate(shapes)]
     owned: dict[int, list[int]] = {}
-    before, total = 0, max(1, sum(cost))
+    before = 0
+    total = max(1, sum(cost))
     for i, nbytes in enumerate(cost):
-        owned.setdefault(min(n - 1, (2 * before + nbytes) * n // (2 * total)), []).append(i)
+        # A tensor goes to the rank with the share of the bytes in which its middle lies.
+        owner = min(n - 1, (2 * before + nbytes) * n // (2 * total))
+        owned.setdefault(owner, []).append(i)
         before += nbytes
-    found, start = [], 0
+    found = []
+    start = 0
     for j in range(n):
         if j not in owned:
             found.append(Chunk(start, start, None, 0))
@@ -239,13 +278,14 @@ def _whole_tensors(
 
 def may_relay(codec: Codec) -> bool:
     """Return whether a codec supports the second phase: it has no memory, or one with a :meth:`Memory.relay`."""
-    memory = as_compressor(codec)[1]
+    _, memory = as_compressor(codec)
     return memory is None or memory.relay() is not None
 
 
 def sums(codec: Codec, combine: Combine) -> bool:
     """Return whether an all-reduce can sum the messages."""
-    return as_compressor(codec)[0].linear and combine.linear
+    compressor, _ = as_compressor(codec)
+    return compressor.linear and combine.linear
 
 
 def is_plain(combine: Combine) -> bool:
@@ -288,30 +328,49 @@ def choose(
         return "all_reduce", "linear messages are summed"
     compressor, memory = as_compressor(codec)
     lossless = combine.results is not None
-    sound = may_relay(codec) if memory is not None else lossless or compressor.variance((4096,)) is not None
-    gathered, phases = bytes_sent["all_gather"], bytes_sent["two_phase"]
     if n <= 2:
         return "all_gather", "two phases save nothing with two ranks"
     if compressor.budgeted or not (combine.linear or lossless) or not is_plain(combine):
         return "all_gather", "this budget or rule needs complete messages"
-    if not sound:
+    if not _may_compress_twice(codec, lossless):
         return "all_gather", "a second compression would bias the mean"
-    if link is None or not (link.mbit or link.ms):
-        if lossless or (memory is not None and compressor.every_element):
-            why = f"a message takes {gathered:,} B gathered, {phases:,} B in two phases"
-            return ("two_phase" if phases < gathered else "all_gather"), why
-        most = all_reduce_bytes(dense, n)
-        if gathered <= most:
-            return "all_gather", f"a message takes no more than the {most:,} B of an uncompressed all-reduce"
-        why = f"gathered a message takes more than the {most:,} B of an uncompressed all-reduce"
-        return ("two_phase" if phases < gathered else "all_gather"), why
-    one, two = (n - 1) * link.latency + link.transfer(gathered), 2 * link.latency + link.transfer(phases)
-    why = f"over this link a message takes {_ms(one)} gathered, {_ms(two)} in two phases"
-    return ("two_phase" if two < one else "all_gather"), why
+
+    gathered = bytes_sent["all_gather"]
+    in_phases = bytes_sent["two_phase"]
+    if link is not None and (link.mbit or link.ms):
+        gather_seconds = (n - 1) * link.latency + link.transfer(gathered)
+        phases_seconds = 2 * link.latency + link.transfer(in_phases)
+        why = f"over this link a message takes {_ms(gather_seconds)} gathered, {_ms(phases_seconds)} in two phases"
+        return _cheaper(gather_seconds, phases_seconds), why
+    if lossless or (memory is not None and compressor.every_element):
+        why = f"a message takes {gathered:,} B gathered, {in_phases:,} B in two phases"
+        return _cheaper(gathered, in_phases), why
+    uncompressed = all_reduce_bytes(dense, n)
+    if gathered <= uncompressed:
+        return "all_gather", f"a message takes no more than the {uncompressed:,} B of an uncompressed all-reduce"
+    why = f"gathered a message takes more than the {uncompressed:,} B of an uncompressed all-reduce"
+    return _cheaper(gathered, in_phases), why
+
+
+def _may_compress_twice(codec: Codec, lossless: bool) -> bool:
+    """Return whether a second compression has error feedback, is exact, or is unbiased."""
+    compressor, memory = as_compressor(codec)
+    if memory is not None:
+        return may_relay(codec)
+    # Only unbiased compressors state a variance.
+    return lossless or compressor.variance((4096,)) is not None
+
+
+def _cheaper(all_gather_cost: float, two_phase_cost: float) -> Way:
+    if two_phase_cost < all_gather_cost:
+        return "two_phase"
+    return "all_gather"
 
 
 def _ms(seconds: float) -> str:
-    return f"{1e3 * seconds:,.3g} ms" if seconds < 1.0 else f"{seconds:,.3g} s"
+    if seconds < 1.0:
+        return f"{1e3 * seconds:,.3g} ms"
+    return f"{seconds:,.3g} s"
 
 
 def busiest(two_phase: TwoPhase, nbytes: int) -> dict[str, int]:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from typing import Literal
 
+from typing_extensions import override
+
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt._utils.part import Part
 from lightning_dopt.errors import RefusalError
@@ -82,9 +84,11 @@ class Parameters(What):
         self.match = match
 
     @property
+    @override
     def label(self) -> str:
-        """See :attr:`What.label`."""
-        return self.slot if self.match == "*" else f"{self.slot}[{self.match}]"
+        if self.match == "*":
+            return self.slot
+        return f"{self.slot}[{self.match}]"
 
 
 class Gradients(Parameters):
@@ -132,9 +136,11 @@ class OptimizerState(What):
         self.match = match
 
     @property
+    @override
     def label(self) -> str:
-        """See :attr:`What.label`."""
-        return f"optimizer.{self.key}" + ("" if self.match == "*" else f"[{self.match}]")
+        if self.match == "*":
+            return f"optimizer.{self.key}"
+        return f"optimizer.{self.key}[{self.match}]"
 
 
 class Tracker(Parameters):
@@ -168,6 +174,7 @@ class Buffers(What):
 
     slot = "buffers"
 
+    @override
     def select(self, sizes: Mapping[str, int]) -> list[str]:
         """Return no names, because buffers are not parameters."""
         return []
@@ -236,10 +243,11 @@ class Fragment(Parameters):
         self.pattern: Pattern = pattern
 
     @property
+    @override
     def label(self) -> str:
-        """See :attr:`What.label`."""
         return f"{super().label}[{self.p + 1}/{self.of}]"
 
+    @override
     def select(self, sizes: Mapping[str, int]) -> list[str]:
         """Return the names of this fragment, in the order of ``sizes``.
 
@@ -247,7 +255,9 @@ class Fragment(Parameters):
             ValueError: fewer parameters than fragments.
         """
         selected = {name: size for name, size in sizes.items() if self.selects(name)}
-        count = min(self.of, len(selected)) if self.optional else self.of
+        count = self.of
+        if self.optional:
+            count = min(count, len(selected))
         if self.p >= count:
             return []
         mine = fragments(selected, count, self.pattern)
@@ -285,7 +295,9 @@ def _blocks(sizes: Mapping[str, int], of: int) -> tuple[list[list[str]], list[li
     if len(numbered) >= of:
         return numbered, others
     modules, _ = _grouped(sizes, lambda name: name.rpartition(".")[0] or name)
-    return (modules, []) if len(modules) >= of else ([[name] for name in sizes], [])
+    if len(modules) >= of:
+        return (modules, [])
+    return ([[name] for name in sizes], [])
 
 
 def _grouped(sizes: Mapping[str, int], key: Callable[[str], str | None]) -> tuple[list[list[str]], list[list[str]]]:
@@ -301,4 +313,6 @@ def _numbered(name: str) -> str | None:
     """Return the name up to its first number: ``"h.3"`` for ``"h.3.attn.weight"``; ``None`` if it has no number."""
     words = name.split(".")
     place = next((k for k, word in enumerate(words[:-1]) if word.isdecimal()), None)
-    return ".".join(words[: place + 1]) if place is not None else None
+    if place is None:
+        return None
+    return ".".join(words[: place + 1])
