@@ -68,19 +68,26 @@ class Builder:
         half_precision: bool = False,
         mostly_tables: bool = False,
     ) -> None:
-        self.plan, self.world, self.flat, self.context = plan, world, flat, context
-        self.corrections, self.groups, self.buffers = list(corrections), groups, buffers
-        self.prefix, self.halves = prefix, halves
-        self.storage, self.half_precision = storage, half_precision
+        self.plan = plan
+        self.world = world
+        self.flat = flat
+        self.context = context
+        self.corrections = list(corrections)
+        self.groups = groups
+        self.buffers = buffers
+        self.prefix = prefix
+        self.halves = halves
+        self.storage = storage
+        self.half_precision = half_precision
         self.sparse_changes = half_precision or mostly_tables
         self.positions: Sequence[Tensor] = next((c.positions for c in corrections if c.positions), ())
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
         self.runners: list[SyncRunner] = []
         self.between: list[SyncRunner] = []
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):
-            self._add(index, self._suited(sync), prefix + label)
+            self._add(index, self._with_suitable_codec(sync), prefix + label)
 
-    def _suited(self, sync: Sync) -> Sync:
+    def _with_suitable_codec(self, sync: Sync) -> Sync:
         """Return a sync with the codec that suits the changes of the weights."""
         if not (self.sparse_changes and sync.isotropic and sync.codec == codec_of(1)):
             return sync
@@ -97,11 +104,7 @@ class Builder:
                 if runner is not None:
                     runners.append(runner)
         elif slot == "parameters" and self.halves:
-            pairs = [_halves(lane) for lane in self.flat.select(selected(sync, self.context.parameters))]
-            for k, letter in enumerate("ab"):
-                self.runners.append(
-                    self._runner(index, sync, label + letter, [pair[k] for pair in pairs if pair[k].fields])
-                )
+            self.runners += self._halved_parameters(index, sync, label)
         elif slot == "parameters":
             self.runners.append(self._parameters(index, sync, label))
         elif slot == "tracker":
@@ -112,12 +115,14 @@ class Builder:
             lanes = [self.buffers.lane] if self.buffers.buffers else []
             self.runners.append(self._runner(index, sync, label, lanes))
         else:
-            selected(sync, self.context.parameters)  # refuses an empty selection; fill_states makes the lanes
+            # This refuses an empty selection now. fill_states makes the lanes later.
+            selected(sync, self.context.parameters)
             self.runners.append(SyncRunner(sync, label, []))
 
     def _runner(self, index: int, sync: Sync, label: str, lanes: list[Lane]) -> SyncRunner:
         """A runner that sends each lane as one message; ``index`` is the place of the sync in the plan."""
-        total, seed = sum(lane.numel for lane in lanes) or 1, self.plan.sync_seed(index)
+        total = sum(lane.numel for lane in lanes) or 1
+        seed = self.plan.sync_seed(index)
         channels = [
             make_channel(sync, lane, self.world, key(seed, k), label, lane.numel / total, self.plan.checksum)
             for k, lane in enumerate(lanes)
@@ -126,57 +131,66 @@ class Builder:
         for correction in corrections:
             if sync.what.slot in correction.slots:
                 correction.prepare(sync.what.slot, lanes)
-        return self._joined(sync, label, lanes, channels, corrections)
+        return self._runner_with_channels(sync, label, lanes, channels, corrections)
 
-    def _joined(
+    def _runner_with_channels(
         self, sync: Sync, label: str, lanes: list[Lane], channels: list[Channel], corrections: list[BoundCorrection]
     ) -> SyncRunner:
+        storage = self.storage(sync.what.slot)
         runners = [
-            self.lane_class(
-                sync,
-                lane,
-                channel,
-                corrections,
-                self.context.lr,
-                self.storage(sync.what.slot),
-                self._site(sync),
-            )
+            self.lane_class(sync, lane, channel, corrections, self.context.lr, storage, self._site(sync))
             for lane, channel in zip(lanes, channels, strict=True)
         ]
         return SyncRunner(sync, label, runners)
 
     def replace_sync(self, runner: SyncRunner, sync: Sync) -> None:
         """Let a runner continue with another sync, see :meth:`LaneRunner.replace_sync`. Anchors and residuals stay."""
-        sync = self._suited(sync)
+        sync = self._with_suitable_codec(sync)
         for lane in runner.lanes:
-            channel = old = lane.channel
+            channel = lane.channel
             if sync.codec != lane.sync.codec:
-                checksum = self.plan.checksum
                 channel = make_channel(
-                    sync, lane.lane, self.world, old.seed, old.label, 1.0, checksum, shared_memory=True
+                    sync,
+                    lane.lane,
+                    self.world,
+                    channel.seed,
+                    channel.label,
+                    checksum=self.plan.checksum,
+                    shared_memory=True,
                 )
             lane.replace_sync(sync, channel)
         runner.sync = sync
 
     def _site(self, sync: Sync) -> World | None:
         """The ranks that divide the state of a sync's outer optimizer among them."""
-        size = sync.topology.site_size
-        if not self.plan.shard_outer or sync.outer is None or size is None or min(size, self.world.size) == 1:
+        if not self.plan.shard_outer or sync.outer is None:
             return None
-        return (
-            self.world.part(Sites(size).members(self.world.size), fast=True) if size < self.world.size else self.world
-        )
+        size = sync.topology.site_size
+        if size is None or size == 1 or self.world.size == 1:
+            return None
+        if size >= self.world.size:
+            return self.world
+        return self.world.part(Sites(size).members(self.world.size), fast=True)
 
     def _parameters(self, index: int, sync: Sync, label: str) -> SyncRunner:
         """The runner of a sync of parameters, or of the elements that a correction has chosen."""
         lanes = self.flat.select(selected(sync, self.context.parameters))
-        packed = (
-            [Packed(lane, chosen) for lane, chosen in zip(lanes, self.positions, strict=True)] if self.positions else []
-        )
-        runner = self._runner(index, sync, label, [p.lane for p in packed] or lanes)
+        packed = []
+        if self.positions:
+            packed = [Packed(lane, chosen) for lane, chosen in zip(lanes, self.positions, strict=True)]
+            lanes = [each.lane for each in packed]
+        runner = self._runner(index, sync, label, lanes)
         runner.packed = packed
-        runner.stale = sync.when.begins > 0 and runner.refers  # anchors are old by the first round
+        # If the schedule begins late, the anchors are out of date by its first round.
+        runner.stale = sync.when.begins > 0 and runner.depends_on_anchor
         return runner
+
+    def _halved_parameters(self, index: int, sync: Sync, label: str) -> list[SyncRunner]:
+        """Return two runners for a sync of parameters, with half of each lane."""
+        halves = [_halves(lane) for lane in self.flat.select(selected(sync, self.context.parameters))]
+        firsts = [first for first, _ in halves if first.fields]
+        seconds = [second for _, second in halves if second.fields]
+        return [self._runner(index, sync, f"{label}a", firsts), self._runner(index, sync, f"{label}b", seconds)]
 
     def _tracker(self, index: int, sync: Sync, label: str) -> SyncRunner:
         """The runner of a sync of tensors that a correction keeps, one like each parameter."""
@@ -203,8 +217,15 @@ class Builder:
                 bucket.lane.message_dtype = torch.bfloat16
         runner = self._runner(index, sync, label, [c.lane for c in copies])
         on_nonfinite = self.plan.nonfinite(self.world.size)
-        only = sum(other.what.slot == "gradients" for other in self.plan) == 1
-        return GradientRunner(runner, copies, parameters, on_nonfinite != "ignore", on_nonfinite == "skip", only)
+        is_only_sync = sum(other.what.slot == "gradients" for other in self.plan) == 1
+        return GradientRunner(
+            runner,
+            copies,
+            parameters,
+            guarded=on_nonfinite != "ignore",
+            undo=on_nonfinite == "skip",
+            adopts=is_only_sync,
+        )
 
     def fill_states(self, runner: SyncRunner) -> None:
         """Make the lanes of a sync of optimizer states: they exist only after the optimizer's first step."""
@@ -218,22 +239,26 @@ class Builder:
 
         Both are ``None`` if there are no buffers or no such sync, or if the plan has a sync of its own for buffers.
         """
-        host = next((s for s in self.plan if s.what.slot in ("parameters", "gradients")), None)
-        if not self.buffers.buffers or host is None or any(s.what.slot == "buffers" for s in self.plan):
+        first_sync = next((s for s in self.plan if s.what.slot in ("parameters", "gradients")), None)
+        if not self.buffers.buffers or first_sync is None or any(s.what.slot == "buffers" for s in self.plan):
             return None, None
-        regular = host.topology.row_stochastic(self.world.size)
-        # Buffers are mixed without push-sum's weight, so each row must sum to one.
-        topology = host.topology if regular else RowNormalised(host.topology)
-        sync = Sync(when=host.when.candidates, what="buffers", topology=topology)
-        return host, self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", [self.buffers.lane])
+        topology = first_sync.topology
+        if not topology.row_stochastic(self.world.size):
+            # Buffers are mixed without push-sum's weight, so each row must sum to one.
+            topology = RowNormalised(topology)
+        sync = Sync(when=first_sync.when.candidates, what="buffers", topology=topology)
+        return first_sync, self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", [self.buffers.lane])
 
     def plain_average(self, runner: SyncRunner, step: int) -> SyncRunner:
         """A runner for the same tensors that averages them exactly, once."""
-        topology = Complete() if runner.sync.topology.agrees else runner.sync.topology
+        topology = runner.sync.topology
+        if topology.agrees:
+            topology = Complete()
         sync = Sync(when=runner.sync.when, what=runner.sync.what, topology=topology)
-        lanes, seed = [lane.lane for lane in runner.lanes], key(self.plan.seed, step)
+        lanes = [lane.lane for lane in runner.lanes]
+        seed = key(self.plan.seed, step)
         channels = [make_channel(sync, lane, self.world, key(seed, k), runner.label) for k, lane in enumerate(lanes)]
-        plain = self._joined(sync, runner.label, lanes, channels, [])
+        plain = self._runner_with_channels(sync, runner.label, lanes, channels, [])
         plain.packed = runner.packed
         return plain
 

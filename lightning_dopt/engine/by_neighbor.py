@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.world import Comm, World
-from lightning_dopt.engine.channel import Channel, RoundWire, may_lose_links
+from lightning_dopt.engine.channel import Channel, may_lose_links
+from lightning_dopt.engine.exchange import MessageExchange
 from lightning_dopt.plan import Sync
 
 
@@ -16,7 +18,7 @@ def needs_copies(sync: Sync, world: World) -> bool:
     return sync.codec.neighbor_copies and changing
 
 
-class NeighborChannel(Channel):
+class _NeighborExchange(MessageExchange):
     """Sends differences to a public copy of the own value, one copy for each neighbor; see :class:`Difference`.
 
     A copy is brought up to date when both ranks exchange messages.
@@ -25,35 +27,50 @@ class NeighborChannel(Channel):
     sums are over the messages that arrived.
     """
 
-    by_neighbor = True
-
-    def _mixed(self, message: Tensor, wire: RoundWire, exchange: int, seed: int) -> Comm[Tensor]:
+    @override
+    def run(self) -> Comm[Tensor]:
         assert self.memory is not None
-        world, topology, encoder, round_ = self.world, self.sync.topology, self.encoder, wire.round + exchange
-        to = self.transfers.receivers(round_)
-        errors = self._measure([message - self._copy("to", k, message) for k in to], wire, exchange, seed)
-        send = {}
-        for k in to:
-            mine = self._copy("to", k, message)
-            send[k] = encoder.encode(message - mine, seed)
-            encoder.decode_add(send[k], seed, mine, 1.0)
-        got = yield from self.transfers.from_neighbors(send, encoder.nbytes, round_, encoder.checked)
-        weights, gamma = topology.row(world.size, world.rank, round_), self.memory.gamma
-        if self.linked:
-            to = sorted(got)
-        for j in sorted(got):
-            theirs = self._copy("from", j, message)
-            encoder.decode_add(got[j], seed, theirs, 1.0)
-            message.add_(theirs, alpha=gamma * weights[j])
-        for k in to:
-            weight = weights[k] if self.linked else topology.row(world.size, k, round_)[world.rank]
-            message.sub_(self._copy("to", k, message), alpha=gamma * weight)
+        world = self.world
+        encoder = self.encoder
+        message = self.message
+        transfers = self.channel.transfers
+        topology = self.sync.topology
+
+        receivers = transfers.receivers(self.round)
+        errors = self._measure_errors([message - self._public_copy("to", k) for k in receivers])
+        payloads = {}
+        for k in receivers:
+            own_copy = self._public_copy("to", k)
+            payloads[k] = encoder.encode(message - own_copy, self.seed)
+            encoder.decode_add(payloads[k], self.seed, own_copy, 1.0)
+        received = yield from transfers.from_neighbors(payloads, encoder.nbytes, self.round, encoder.checked)
+
+        weights = topology.row(world.size, world.rank, self.round)
+        gamma = self.memory.gamma
+        for j in sorted(received):
+            their_copy = self._public_copy("from", j)
+            encoder.decode_add(received[j], self.seed, their_copy, 1.0)
+            message.add_(their_copy, alpha=gamma * weights[j])
+        if self.channel.linked:
+            outgoing = {k: weights[k] for k in sorted(received)}
+        else:
+            outgoing = {k: topology.row(world.size, k, self.round)[world.rank] for k in receivers}
+        for k, weight in outgoing.items():
+            message.sub_(self._public_copy("to", k), alpha=gamma * weight)
         yield from encoder.choose(errors, message)
         return message
 
-    def _copy(self, way: str, rank: int, like: Tensor) -> Tensor:
-        """The copy of the value that is sent to a rank, or received from it; zeros at first."""
-        copies, name = self.state.memory, f"{way}.{rank}"
+    def _public_copy(self, direction: str, rank: int) -> Tensor:
+        """Return the copy of the value that is sent ``"to"`` a rank or received ``"from"`` it. It begins as zeros."""
+        copies = self.state.memory
+        name = f"{direction}.{rank}"
         if name not in copies:
-            copies[name] = torch.zeros_like(like)
+            copies[name] = torch.zeros_like(self.message)
         return copies[name]
+
+
+class NeighborChannel(Channel):
+    """A channel with a memory that keeps copies for each neighbor."""
+
+    exchange_class = _NeighborExchange
+    by_neighbor = True

@@ -24,7 +24,7 @@ class ChannelState:
         by_neighbor: Whether ``memory`` holds copies for each neighbor, created by the first message to it.
         codec: State of the codec (warm starts), created by the first messages.
         two_phase: Whether messages travel in two phases; without it ``relay`` is not saved.
-        works_in: The type of each tensor of ``memory`` that is kept on the host or narrower, while a message uses it.
+        working_dtypes: For each tensor of ``memory`` that is offloaded or narrowed, the dtype in which an exchange uses it.
     """
 
     device: torch.device
@@ -34,40 +34,49 @@ class ChannelState:
     by_neighbor: bool = False
     codec: Tensors = field(default_factory=dict)
     two_phase: bool = False
-    works_in: dict[str, torch.dtype] = field(default_factory=dict)
+    working_dtypes: dict[str, torch.dtype] = field(default_factory=dict)
     _kept: dict[str, Tensors] = field(default_factory=dict)
 
-    def stow(self, storage: Storage, narrow: bool) -> None:
-        """Keep the vectors of ``memory`` as ``storage`` says; in its type only if ``narrow``."""
+    def set_storage(self, storage: Storage, narrow: bool) -> None:
+        """Move the vectors of ``memory`` to the place of ``storage``. With ``narrow``, they also get its dtype."""
         for name, tensor in list(self.memory.items()):
-            if tensor.device == self.device and (kept := storage.kept(tensor, narrow)) is not tensor:
-                self.memory[name], self.works_in[name] = kept, tensor.dtype
+            if tensor.device != self.device:
+                continue
+            stored = storage.kept(tensor, narrow)
+            if stored is not tensor:
+                self.memory[name] = stored
+                self.working_dtypes[name] = tensor.dtype
 
     def move(self, storage: Storage) -> None:
-        """Move the vectors that :meth:`stow` has offloaded to another storage of the same type."""
-        for name, dtype in list(self.works_in.items()):
-            moved = self.memory[name] = storage.placed(self.memory[name], self.device)
+        """Move the vectors that :meth:`set_storage` has offloaded to another storage of the same type."""
+        for name, dtype in list(self.working_dtypes.items()):
+            moved = storage.placed(self.memory[name], self.device)
+            self.memory[name] = moved
             if moved.device == self.device and moved.dtype == dtype:
-                del self.works_in[name]
+                del self.working_dtypes[name]
 
     def fetch(self) -> Tensors:
         """Return the memory as a message uses it: itself, or copies that :meth:`put_back` takes."""
-        if not self.works_in:
+        if not self.working_dtypes:
             return self.memory
-        return self.memory | {name: self.memory[name].to(self.device, dtype) for name, dtype in self.works_in.items()}
+        copies = {name: self.memory[name].to(self.device, dtype) for name, dtype in self.working_dtypes.items()}
+        return self.memory | copies
 
     def put_back(self, fetched: Tensors) -> None:
         """Store the tensors that :meth:`fetch` has returned."""
         for name, tensor in fetched.items():
-            if name in self.works_in:
-                self.memory[name].copy_(tensor)  # keeps the device and the type of the storage
+            if name in self.working_dtypes:
+                # Copying keeps the device and the dtype of the storage.
+                self.memory[name].copy_(tensor)
             else:
                 self.memory[name] = tensor
 
     def kinds(self) -> dict[str, Tensors]:
         """The state by what it belongs to, as it is named in a checkpoint."""
         kinds = {"memory": self.memory, "codec": self.codec, "combine": self.combine}
-        return kinds | ({"relay": self.relay} if self.two_phase else {})
+        if self.two_phase:
+            kinds["relay"] = self.relay
+        return kinds
 
     def keep(self) -> None:
         """Copy the whole state, for :meth:`undo`."""
@@ -102,7 +111,8 @@ class ChannelState:
 
 def _copy(source: Tensors, target: Tensors) -> None:
     """Make ``target`` equal to ``source``, in the same memory where shapes agree."""
-    for name in target.keys() - source.keys():  # tensors that the dropped message has created
+    # Remove the tensors that the dropped message has created.
+    for name in target.keys() - source.keys():
         del target[name]
     for name, tensor in source.items():
         if name in target and target[name].shape == tensor.shape:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import torch
@@ -39,8 +40,8 @@ class ParameterChecks:
                 for an accelerator the error comes two steps later, and says that the parameters were sent.
         """
         tensors = [lane.live for lane in lanes]
-        now = waits or self.world.links is not None or all(tensor.is_cpu for tensor in tensors)
-        fate = "are not sent" if now else "were sent, so that other replicas may be spoiled, too"
+        checks_now = waits or self.world.links is not None or all(tensor.is_cpu for tensor in tensors)
+        fate = "are not sent" if checks_now else "were sent, so that other replicas may be spoiled, too"
 
         def check(finite: list[float]) -> None:
             if not all(finite):
@@ -49,13 +50,14 @@ class ParameterChecks:
                     "lower the learning rate, clip gradients, or skip steps with Plan(on_nonfinite='skip')"
                 )
 
-        if now:
+        if checks_now:
             check([all(is_finite(tensor) for tensor in tensors)])
         else:
-            _later.read(torch.stack([tensor.sum(dtype=torch.float64).isfinite() for tensor in tensors]).all(), check)
+            flags = [tensor.sum(dtype=torch.float64).isfinite() for tensor in tensors]
+            _later.read(torch.stack(flags).all(), check)
 
     def equal(self, lanes: Sequence[Lane], label: str, step: int) -> Comm[None]:
-        """Compare a digest of what all ranks hold; 16 bytes per rank cross the network.
+        """Compare a hash of the parameters of all ranks; 16 bytes per rank cross the network.
 
         Args:
             lanes: The parameters to compare.
@@ -63,18 +65,20 @@ class ParameterChecks:
             step: For the error.
 
         Raises:
-            RuntimeError: ranks differ in a bit; names those that are not like most.
+            RuntimeError: the ranks differ. The message names those that are not like the majority.
         """
         table = torch.zeros(self.world.size, 4, device=lanes[0].live.device)
-        table[self.world.rank] = _digest(lanes)  # with zeros in the other rows, the sum is a gather
+        # With zeros in the other rows, the sum is a gather.
+        table[self.world.rank] = _digest(lanes)
         table = yield self.world.all_reduce(table, label, overhead=True)
-        found = {rank: tuple(row) for rank, row in enumerate(table.tolist()) if rank in self.world.present}
-        rows = list(found.values())
-        usual = max(found, key=lambda rank: rows.count(found[rank]))  # of several the lowest rank
-        others = [str(rank) for rank, own in found.items() if own != found[usual]]
+        hashes = {rank: tuple(row) for rank, row in enumerate(table.tolist()) if rank in self.world.present}
+        counts = Counter(hashes.values())
+        # The reference is the lowest rank with the most common hash.
+        reference = max(hashes, key=lambda rank: counts[hashes[rank]])
+        others = [str(rank) for rank, own in hashes.items() if own != hashes[reference]]
         if others:
             raise RuntimeError(
-                f"step {step}: the parameters of rank(s) {', '.join(others)} are not those of rank {usual}, although "
+                f"step {step}: the parameters of rank(s) {', '.join(others)} are not those of rank {reference}, although "
                 "this plan keeps replicas equal; start from a checkpoint, and look for what these ranks do differently"
             )
 

@@ -24,7 +24,8 @@ def sketch(vectors: Sequence[Tensor], seed: int, buckets: int = BUCKETS) -> Tens
     device = vectors[0].device
     total = torch.zeros(buckets, dtype=torch.float64, device=device)
     for k, vector in enumerate(vectors):
-        generator, d = torch.Generator().manual_seed(key(seed, k)), vector.numel()
+        generator = torch.Generator().manual_seed(key(seed, k))
+        d = vector.numel()
         rows = -(-d // buckets)
         signed = torch.zeros(rows * buckets, dtype=torch.promote_types(vector.dtype, torch.float32), device=device)
         signs = torch.randint(0, 2, (d,), generator=generator, dtype=torch.int8, device="cpu").to(device)
@@ -46,7 +47,10 @@ def sketched_distance(
         message = yield world.all_reduce(message, label, overhead=True)
         message = message / world.size
     squared_norm = float(message[:-1].square().sum())
-    return max(0.0, float(message[-1]) - squared_norm) ** 0.5, squared_norm**0.5  # rounding may leave less than zero
+    mean_square = float(message[-1])
+    # Rounding may make the difference negative.
+    variance = max(0.0, mean_square - squared_norm)
+    return variance**0.5, squared_norm**0.5
 
 
 def gathered_sketches(vectors: Sequence[Tensor], world: World, seed: int, label: str) -> Comm[Tensor]:

@@ -22,7 +22,7 @@ from lightning_dopt.plan import Plan
 EVERY = 100
 """Steps between two comparisons of parameters that syncs of gradients keep equal."""
 LIMIT = 1e-6
-"""The relative distance beyond which ranks are united. Uniting sends the tensors whole, so rounding alone should not cause it."""
+"""The relative distance beyond which ranks are averaged. That sends the tensors whole, so rounding alone should not cause it."""
 _SAMPLE = 512
 """Elements of each lane that are compared."""
 _LABEL = "drift"
@@ -38,12 +38,16 @@ class Drift:
     """
 
     def __init__(self, plan: Plan, world: World, flat: FlatTensors) -> None:
-        self.plan, self.world, self.flat = plan, world, flat
+        self.plan = plan
+        self.world = world
+        self.flat = flat
         together = world.size > 1 and world.links is None and world.leave_out is None
         self._active = together and not any(lane.live.is_cpu or lane.live.is_meta for lane in flat.lanes)
-        means = all(s.what.slot == "gradients" and s.topology.is_mean(world.size) for s in plan)
-        private = any(s.codec.codes_values for s in plan) or not all(c.directs for c in plan.corrections)
-        self.in_parameters = self._active and means and not private and not plan.compare_every
+        only_mean_gradients = all(sync.what.slot == "gradients" and sync.topology.is_mean(world.size) for sync in plan)
+        codecs_agree = not any(sync.codec.codes_values for sync in plan)
+        corrections_agree = all(correction.directs for correction in plan.corrections)
+        replicas_stay_equal = only_mean_gradients and codecs_agree and corrections_agree
+        self.in_parameters = self._active and replicas_stay_equal and not plan.compare_every
         """Whether parameters are watched. With ``compare_every`` the user has asked for an error instead."""
         self._warned = False
         self._extremes: dict[str, Pending | Tensor] = {}
@@ -51,17 +55,19 @@ class Drift:
 
     def in_anchors(self, runner: SyncRunner) -> bool:
         """Whether a sync has anchors that are equal on all ranks, and are moved by more than elementwise arithmetic."""
-        sync, size = runner.sync, self.world.size
-        if not (self._active and runner.refers) or any(lane.corrections for lane in runner.lanes):
+        sync = runner.sync
+        size = self.world.size
+        if not (self._active and runner.depends_on_anchor) or any(lane.corrections for lane in runner.lanes):
             return False
-        own_part = sync.codec.codes_values or (sync.apply.at_next_send and sync.apply.share(size) != 0)
-        equal = sync.topology.is_mean(size) and isinstance(sync.combine, Mixing) and not own_part
-        return equal and not (sync.codec.exact and (sync.outer is None or sync.outer.sharded))
+        favors_own_message = sync.codec.codes_values or (sync.apply.at_next_send and sync.apply.share(size) != 0)
+        are_equal = sync.topology.is_mean(size) and isinstance(sync.combine, Mixing) and not favors_own_message
+        is_elementwise = sync.codec.exact and (sync.outer is None or sync.outer.sharded)
+        return are_equal and not is_elementwise
 
     def anchors(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """Unite the anchors of a sync if they have drifted. It waits for the other ranks."""
+        """Average the anchors of a sync if they have drifted. It waits for the other ranks."""
         extremes = yield self._compare(_anchors(runner))
-        yield from self._unite(runner, extremes, step)
+        yield from self._average_if_apart(runner, extremes, step)
 
     def anchors_later(self, runner: SyncRunner, step: int) -> Comm[None]:
         """Before a delayed send, act on the comparison of the round before, which has long arrived, and start the next."""
@@ -69,7 +75,7 @@ class Drift:
         if isinstance(extremes, Pending):
             extremes = yield extremes
         if isinstance(extremes, Tensor):
-            yield from self._unite(runner, extremes, step)
+            yield from self._average_if_apart(runner, extremes, step)
         self._extremes[runner.label] = self._compare(_anchors(runner))
 
     def wait_pending(self) -> Comm[None]:
@@ -78,19 +84,20 @@ class Drift:
             if isinstance(extremes, Pending):
                 self._extremes[label] = yield extremes
 
-    def _unite(self, runner: SyncRunner, extremes: Tensor, step: int) -> Comm[None]:
+    def _average_if_apart(self, runner: SyncRunner, extremes: Tensor, step: int) -> Comm[None]:
         """Average anchors that are apart. Each replica keeps its change since its anchor."""
         if not self._apart(extremes, f"step {step}, sync '{runner.label}': anchors"):
             return
         for lane in runner.lanes:
             assert lane.anchor is not None
             for anchor, live in parts(lane.anchor, lane.lane.live):
-                mean = yield from self._mean(anchor.to(live.device, copy=True))  # a copy: the sum is in place
+                # The all-reduce works in place, and the old anchor is still needed.
+                mean = yield from self._mean(anchor.to(live.device, copy=True))
                 live.add_(mean - anchor.to(live.device))
                 anchor.copy_(mean)
 
     def parameters(self, names: Sequence[str], step: int) -> Comm[None]:
-        """Unite parameters if they have drifted, in every :data:`EVERY` th step."""
+        """Average parameters if they have drifted, in every :data:`EVERY` th step."""
         if step % EVERY or not names:
             return
         lanes: list[Lane] = self.flat.select(names)
@@ -105,14 +112,16 @@ class Drift:
         device = self.flat.lanes[0].live.device
         # The stride is odd: a multiple of a matrix's width, usually an even number, would sample one column.
         sample = torch.cat([v[:: (len(v) // _SAMPLE) | 1].to(device, torch.float32) for v in vectors])
-        # Largest and smallest at once.
+        # The maximum of the negated sample gives the minimum, in the same all-reduce.
         return self.world.all_reduce_max(torch.stack([sample, -sample]), _LABEL)
 
     def _apart(self, extremes: Tensor, what: str) -> bool:
         """Whether ranks differ by more than :data:`LIMIT`; the same on all ranks. Waits for the accelerator."""
         largest, negated_smallest = extremes.cpu().double()
-        distance, norm = float((largest + negated_smallest).norm()), float(largest.norm())
-        if not distance > LIMIT * norm:  # also for NaN, which averaging cannot mend
+        distance = float((largest + negated_smallest).norm())
+        norm = float(largest.norm())
+        # The negation also covers NaN, which averaging cannot mend.
+        if not distance > LIMIT * norm:
             return False
         if self.world.rank == 0 and not self._warned:
             warnings.warn(

@@ -26,15 +26,18 @@ class Due:
         lr: Callable[[], float],
         distance: Callable[[int], Comm[tuple[float, float]]],
     ) -> None:
-        self.runners, self.lr, self.distance = runners, lr, distance
+        self.runners = runners
+        self.lr = lr
+        self.distance = distance
         self.far: dict[str, bool] = {}
-        """Whether replicas are far apart, by schedule that measures."""
+        """For each schedule that measures the distance of the replicas, whether it is above the threshold."""
         self.ends: dict[str, int] = {}
-        """The step at which the current round ends, by schedule with rounds of unequal length."""
+        """For each schedule with rounds of varying length, the step at which its current round ends."""
         self._in_rounds = [runner for runner in runners if runner.sync.when.in_rounds]
         for runner in self._in_rounds:
             if runner.sync.when.reads_rank:
-                _reduction(runner)  # refuses a wrong codec before training
+                # This refuses a wrong codec before training.
+                _reduction(runner)
         self._first_bytes = {runner.label: runner.message_bytes for runner in runners}
 
     def due(self, sync: Sync, step: int) -> bool:
@@ -53,20 +56,31 @@ class Due:
         """If rounds of unequal length begin with the coming step, ask the schedules how long they are."""
         for runner in self._in_rounds:
             when = runner.sync.when
-            if step >= self.ends.get(repr(when), 0) and (when.reads_size or not only_by_size):
+            if only_by_size and not when.reads_size:
+                continue
+            if step >= self.ends.get(repr(when), 0):
                 lr = self.lr() if when.reads_lr else 0.0
-                first = self._first_bytes[runner.label] if when.reads_size else 0
-                share = runner.message_bytes / first if first else 1.0
-                if when.reads_rank:
-                    share = _reduction(runner)
-                self.ends[repr(when)] = step + when.length(lr, step, share)
+                self.ends[repr(when)] = step + when.length(lr, step, self._message_share(runner))
+
+    def _message_share(self, runner: SyncRunner) -> float:
+        """Return the argument ``share`` of the schedule's ``length``: how the messages have shrunk since the first."""
+        when = runner.sync.when
+        if when.reads_rank:
+            return _reduction(runner)
+        if when.reads_size and self._first_bytes[runner.label]:
+            return runner.message_bytes / self._first_bytes[runner.label]
+        return 1.0
 
     def measure(self, step: int) -> Comm[None]:
         """Ask once per step how far replicas are apart, if a schedule wants to know."""
-        asking = [r.sync.when for r in self.runners if r.sync.when.measured and r.sync.when.due(step)]
+        asking = []
+        for runner in self.runners:
+            when = runner.sync.when
+            if when.measured and when.due(step):
+                asking.append(when)
         if asking:
             distance, norm = yield from self.distance(step)
-            self.far = {repr(w): w.too_far(distance, norm) for w in asking}
+            self.far = {repr(when): when.too_far(distance, norm) for when in asking}
 
 
 def _reduction(runner: SyncRunner) -> float:
@@ -75,9 +89,10 @@ def _reduction(runner: SyncRunner) -> float:
     Raises:
         ValueError: the codec of the sync does not adapt its rank.
     """
-    allocation = (
-        max(runner.lanes, key=lambda lane: lane.lane.numel).channel.encoder.allocation if runner.lanes else None
-    )
+    allocation = None
+    if runner.lanes:
+        largest = max(runner.lanes, key=lambda lane: lane.lane.numel)
+        allocation = largest.channel.encoder.allocation
     if not isinstance(allocation, RankAllocation):
         sync = runner.sync
         raise RefusalError(

@@ -15,7 +15,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.flat.slots import Lane
 
-_SURVEY = 1 << 20
+_ERRORS_KEY = 1 << 20
 """Sets the seeds of measured errors apart from those of messages."""
 
 
@@ -31,10 +31,12 @@ class Encoder:
     """
 
     def __init__(self, codec: Codec, lane: Lane, world: World, label: str, share: float = 1.0) -> None:
-        self.lane, self.world, self.label = lane, world, label
+        self.lane = lane
+        self.world = world
+        self.label = label
         self.compressor, memory = as_compressor(codec)
         self.shapes = [f.shape for f in lane.fields]
-        self._copies = memory is not None
+        self._has_memory = memory is not None
         scale = memory.scale if memory is not None else None
         self.allocation = allocation_of(self.compressor, self.shapes, share, scale)
         """The choice of a budget, if the compressor has one."""
@@ -49,24 +51,32 @@ class Encoder:
     @property
     def nbytes(self) -> int:
         """Length of the next message."""
-        return self.lane.numel * self.lane.message_dtype.itemsize if self.exact else self.packing.nbytes
+        if self.exact:
+            return self.lane.numel * self.lane.message_dtype.itemsize
+        return self.packing.nbytes
 
     @property
     def checked(self) -> Packing | None:
-        """The layout by which received messages can be checked; exact ones show nothing."""
-        return None if self.exact else self.packing
+        """The layout against which received messages are checked; ``None`` for exact ones, where any bytes are valid."""
+        if self.exact:
+            return None
+        return self.packing
 
     def parts(self) -> list[Share]:
         """Return each compressor with the tensors that it packs."""
-        return self.compressor.parts(self.shapes) if self.allocation is None else self.allocation.parts()
+        if self.allocation is None:
+            return self.compressor.parts(self.shapes)
+        return self.allocation.parts()
 
     def encode(self, value: Tensor, seed: int, room: Tensor | None = None) -> Tensor:
         """The bytes of a flat tensor; ``room`` is scratch, see :meth:`Packing.encode`."""
         if not self.exact:
             # Receivers know the first seed; the second makes the ranks' random rounding independent.
             return self.packing.encode(value, seed, key(seed, self.world.rank), room)
-        whole = value.clone() if self._copies else value  # a memory changes it before it has been sent
-        return whole.view(torch.uint8)
+        if self._has_memory:
+            # The value may be the memory's own tensor, which is updated before the transfer ends.
+            value = value.clone()
+        return value.view(torch.uint8)
 
     def decode_add(self, payload: Tensor, seed: int, out: Tensor, weight: float) -> None:
         """Add ``weight`` times the decoded message to the flat tensor ``out``."""
@@ -91,18 +101,23 @@ class Encoder:
         if isinstance(self.allocation, RankAllocation):
             self.allocation.sending()
             return None
-        return self._summed(self.allocation.measure(values, key(seed, _SURVEY)))
+        return self._start_sum(self.allocation.measure(values, key(seed, _ERRORS_KEY)))
 
-    def _summed(self, errors: Tensor) -> Pending | Tensor:
-        return self.world.all_reduce(errors, self.label) if self.world.size > 1 else errors
+    def _start_sum(self, errors: Tensor) -> Pending | Tensor:
+        if self.world.size > 1:
+            return self.world.all_reduce(errors, self.label)
+        return errors
 
     def choose(self, errors: Pending | Tensor | None, mixed: Tensor) -> Comm[None]:
         """From the next message on, pack as the budget chooses for the errors of :meth:`measure`, or for the round's result."""
         if isinstance(self.allocation, RankAllocation):
-            errors = self._summed(self.allocation.measure([mixed], 0))
+            errors = self._start_sum(self.allocation.measure([mixed], 0))
         if errors is None or self.allocation is None:
             return
-        self.allocation.update(errors if isinstance(errors, Tensor) else (yield errors))
+        if isinstance(errors, Tensor):
+            self.allocation.update(errors)
+        else:
+            self.allocation.update((yield errors))
         self.packing = self.packing.repacked(self.parts())
 
     def load(self, choice: Tensor) -> None:

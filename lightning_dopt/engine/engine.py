@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._earlier.defaults import suits_large_models
 from lightning_dopt._utils import later as _later
@@ -39,16 +40,19 @@ from lightning_dopt.engine.sites import equal_in_site
 from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
+from lightning_dopt.engine.sync_runner import SyncRunner, anchors_by_name, lanes_of, of_parameters
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
-from lightning_dopt.plan import Plan
+from lightning_dopt.plan import Plan, Sync
 
-_FAR = 100_000
+_LOOKAHEAD = 100_000
 """Steps to look ahead for a sync."""
+_AGREE_EVERY = 32
+"""Steps between two agreements of ranks that otherwise never all wait for each other."""
 
 
 class Engine(EngineState):
@@ -77,7 +81,7 @@ class Engine(EngineState):
         parameters: Trainable parameters by name, each once, in the same order on all ranks. They are moved into flat
             buffers and stay the same tensor objects.
         world: The ranks.
-        buffers: Buffers by name, or a function that gives them; those of floating point belong to the consensus model.
+        buffers: BufferPool by name, or a function that gives them; those of floating point belong to the consensus model.
         lr: Gives the current learning rate of a parameter by name, for corrections and memories that need it.
         optimizer_state: Gives the clock optimizer's state tensor by (parameter name, key), for ``optimizer.<state>``.
         gradient_groups: Parameter names by optimizer, if several optimizers step at different times.
@@ -130,93 +134,127 @@ class Engine(EngineState):
         plan.check(world.size)
         if world.links is not None:
             check_links(plan, world.size, world.links)
-        check_late(plan, world.leave_out.ranks if world.leave_out is not None else 0)
-        self.plan, self.world = plan, world
+        if world.leave_out is not None:
+            check_late(plan, world.leave_out.ranks)
+        self.plan = plan
+        self.world = world
         self.parameters = dict(parameters)
-        self.step, self._begun = 0, False
-        self._lateness = (-1, False)
         self.lr = lr or _no_lr
-        self.groups = [list(g) for g in gradient_groups] if gradient_groups is not None else [list(self.parameters)]
-        chosen = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
-        # Each selection becomes a stretch of the buffers, so that a sync sends it without a copy.
-        self.flat = flat if flat is not None else FlatTensors(self.parameters, [*chosen, *self.groups], pinned=pinned)
+        self.step = 0
+        self.began = FORMAT
+        self._begun = False
+        self._given = plan
+        self._defaults = FORMAT
+        self._name = name
+        self._offload = offload
+        self._sync_buffers = sync_buffers
+        self._is_late = False
+        self._is_late_step = -1
+
+        if gradient_groups is None:
+            gradient_groups = [list(self.parameters)]
+        self.groups = [list(group) for group in gradient_groups]
+        selections = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
+        if flat is None:
+            # Each selection becomes a contiguous segment of the buffers, so that a sync sends it without a copy.
+            flat = FlatTensors(self.parameters, [*selections, *self.groups], pinned=pinned)
+        self.flat = flat
         self.flat.places.optimizers = optimizers
         self.means = plan.means(world.size)
         self.mean = MeanReplica(world, self.means)
+
+        if shards is None:
+            shards = Shards(self.parameters, Context.norm)
+        self.inner = InnerOptimizers(optimizers, shards.whole)
+        self._sender = Sender.of(shards.whole, optimizers, roles)
         state = optimizer_state or _no_state
-        whole = shards.whole if shards is not None else self.parameters
-        self.inner = InnerOptimizers(optimizers, whole)
-        self._sender = Sender.of(whole, optimizers, roles)
-        norm = shards.norm if shards is not None else Context.norm
-        context = Context(
-            world.rank, world.size, self.flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, norm
+        self._context = Context(
+            world.rank, world.size, flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, shards.norm
         )
         self.buffers = FlatBuffers(buffers or {})
-        self._given, self._defaults = plan, FORMAT
-        self.began = FORMAT
         self.placement = Placement(offload, plan, self.parameters)
-        self._setting = (context, sync_buffers, offload, f"{name}/" if name else "")
         self._assemble(plan)
 
     def _assemble(self, plan: Plan) -> None:
         """Build the corrections, runners and checks of a plan."""
-        self.plan, world = plan, self.world
-        context, sync_buffers, _, prefix = self._setting
+        self.plan = plan
+        world = self.world
+        # Corrections and anchors copy the weights from the flat buffers.
         self.flat.reclaim()
-        self.corrections = [c.bind(context) for c in plan.corrections]
-        if any(c.directs for c in plan.corrections):
+        self.corrections = [correction.bind(self._context) for correction in plan.corrections]
+        if any(correction.directs for correction in plan.corrections):
             self.inner.follow(self.corrections)
-        fits = plan.fit_link and self._may_fit_link
-        build = self.builder_class(
-            plan,
-            world,
+
+        fits_link = plan.fit_link and self._may_fit_link
+        builder = self._build_runners(fits_link)
+        self.gradients = builder.gradients
+        self.runners = builder.runners
+        self.between = builder.between
+        self.positions = builder.positions
+        self._device = self.flat.lanes[0].live.device
+        self.half = self.half_class(
+            plan, self.parameters, self.groups, world, self.corrections, self._device, self.gradients, self.between
+        )
+        """The part of a step between backward and the optimizer's update."""
+        if world.rank == 0:
+            gradient_runners = [gradient.runner for gradient in self.gradients[0]]
+            warn_of_excess(gradient_runners + self.runners, world.size)
+
+        first_name = next(iter(self.parameters), "")
+        self.schedule = self.due_class(self.runners, lambda: self.lr(first_name), self._distance)
+        self.checks = self.checks_class(world)
+        self._rounds = Rounds(builder, self.schedule, self.checks, self.buffers)
+
+        self.buffer_runner = None
+        self._buffers_follow: Sync | None = None
+        """The sync with the schedule on which :attr:`buffer_runner` runs."""
+        if self._sync_buffers:
+            self._buffers_follow, self.buffer_runner = builder.averaged_buffers()
+        self._buffers_first = plan.overlaps and world.leave_out is None
+        """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
+
+        self.masks = MaskedGradients(plan, self.parameters, world.size)
+        self.masked = self.masks.names
+        for lane in lanes_of(self.runners):
+            lane.sender = lane.sync.sender(self._sender._replace(masked=self.masked))
+            lane.equal_in_site = equal_in_site(plan, lane.sync)
+        self.fitter = None
+        if fits_link:
+            self.fitter = self.fitter_class(builder, self.masked)
+        self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
+        self.flat.hand_back()
+
+    def _build_runners(self, fits_link: bool) -> Builder:
+        return self.builder_class(
+            self.plan,
+            self.world,
             self.flat,
-            context,
+            self._context,
             self.corrections,
             self.groups,
             self.buffers,
             self._storage,
-            prefix,
-            fits,
+            prefix=f"{self._name}/" if self._name else "",
+            halves=fits_link,
             half_precision=self._half_precision,
             mostly_tables=self._mostly_tables,
         )
-        self.gradients, self.runners, self.between = build.gradients, build.runners, build.between
-        self.positions = build.positions
-        device = self._device = self.flat.lanes[0].live.device
-        self.half = self.half_class(
-            plan, self.parameters, self.groups, world, self.corrections, device, self.gradients, self.between
-        )
-        """What happens between backward and the optimizer's update."""
-        if world.rank == 0:
-            warn_of_excess([*(g.runner for g in self.gradients[0]), *self.runners], world.size)
-        first = next(iter(self.parameters), "")
-        self.schedule = self.due_class(self.runners, lambda: self.lr(first), self._distance)
-        self.checks = self.checks_class(world)
-        self._rounds = Rounds(build, self.schedule, self.checks, self.buffers)
-        self._buffer_host, self.buffer_runner = build.averaged_buffers() if sync_buffers else (None, None)
-        self._buffers_first = plan.overlaps and world.leave_out is None
-        """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
-        self.masks = MaskedGradients(plan, self.parameters, world.size)
-        self.masked = self.masks.names
-        for lane in (lane for runner in self.runners for lane in runner.lanes):
-            lane.sender = lane.sync.sender(self._sender._replace(masked=self.masked))
-            lane.equal_in_site = equal_in_site(plan, lane.sync)
-        self.fitter = self.fitter_class(build, self.masked) if fits else None
-        self.zero_rates = ZeroRates(self.parameters, self.inner, self.runners)
-        self.flat.hand_back()
 
     def _storage(self, slot: str) -> Storage:
-        """How the syncs of a slot keep their state. Offloaded gradients travel in another order, which no rank may choose alone."""
-        _, _, option, _ = self._setting
-        offload = self.placement.on_host if slot == "parameters" else option is True
-        dtype = None if self.plan.state_dtype == "float32" else getattr(torch, self.plan.state_dtype)
+        """Return where and in which dtype the syncs of a slot keep their state."""
+        # Offloaded gradients are sent in another order. So "auto", where each rank chooses alone, applies to parameters only.
+        offload = self._offload is True
+        if slot == "parameters":
+            offload = self.placement.on_host
+        dtype = None
+        if self.plan.state_dtype != "float32":
+            dtype = getattr(torch, self.plan.state_dtype)
         return Storage(offload, dtype, self.placement.pinned)
 
-    def _settle(self) -> None:
+    def _settle_placement(self) -> None:
         """Give the state its final place, now that steps have shown how much memory they need."""
-        lanes = [lane for runner in self.runners if runner.sync.what.slot == "parameters" for lane in runner.lanes]
-        if all(flight.landed for lane in lanes for flight in lane.flights):
+        lanes = lanes_of(of_parameters(self.runners))
+        if all(flight.is_complete for lane in lanes for flight in lane.flights):
             self.placement.settle()
             for lane in lanes:
                 lane.move(self._storage("parameters"))
@@ -224,10 +262,11 @@ class Engine(EngineState):
     @property
     def _mostly_tables(self) -> bool:
         # Only the rule of slow_link knows tables. Runs that began under its earlier rule keep their signs.
-        knowing = [sync for sync in self.plan if isinstance(sync.outer, BoundedNesterov)]
-        return any(sync.sender(self._sender).mostly_tables for sync in knowing)
+        bounded = [sync for sync in self.plan if isinstance(sync.outer, BoundedNesterov)]
+        return any(sync.sender(self._sender).mostly_tables for sync in bounded)
 
     @property
+    @override
     def _half_precision(self) -> bool:
         is_default = self.within_machine or any(sync.isotropic for sync in self.plan)
         return is_default and suits_large_models(self.began) and mostly_16_bits(self.parameters.values())
@@ -235,17 +274,26 @@ class Engine(EngineState):
     @property
     def has_shared_model(self) -> bool:
         """Whether this is a run of ``slow_link`` in which the anchors may stand in for the mean of the replicas."""
-        rounds = [sync for sync in self.plan if sync.what.slot != "gradients"]
-        shared = all(sync.isotropic and sync.topology.complete and not sync.apply.at_next_send for sync in rounds)
-        plain = not (self.plan.corrections or any(sync.when.at_end for sync in rounds))
-        return bool(rounds) and shared and plain and self._may_fit_link and suits_large_models(self.began)
+        syncs = [sync for sync in self.plan if sync.what.slot != "gradients"]
+        if not syncs or self.plan.corrections:
+            return False
+        if not all(sync.isotropic and sync.topology.complete for sync in syncs):
+            return False
+        if any(sync.apply.at_next_send or sync.when.at_end for sync in syncs):
+            return False
+        return self._may_fit_link and suits_large_models(self.began)
 
     @property
     def _may_fit_link(self) -> bool:
-        """Whether all ranks of the run take every turn together. Engines with a name hold a part of a replica, and would not."""
-        world, named = self.world, bool(self._setting[-1])
-        return world.size > 1 and world.links is None and world.leave_out is None and not (world.continues or named)
+        """Whether all ranks of the run take part in every round, so that they can change its settings together."""
+        # An engine with a name has only a part of a replica. The engines of the other parts would choose other settings.
+        if self._name:
+            return False
+        world = self.world
+        may_lose_ranks = world.links is not None or world.leave_out is not None or world.continues
+        return world.size > 1 and not may_lose_ranks
 
+    @override
     def _replace_plan(self, plan: Plan) -> None:
         self.close()
         self._assemble(plan)
@@ -266,17 +314,21 @@ class Engine(EngineState):
             try:
                 return self.world.run(comm)
             except BaseException:
-                for lane in [lane for runner in self.runners for lane in runner.lanes]:
-                    lane.recover()  # a round that was cut short may have left its message in the weights
+                # A round that was cut short may have left its message in the weights.
+                for lane in lanes_of(self.runners):
+                    lane.recover()
                 raise
 
     def communicates(self, step: int | None = None) -> bool:
         """Whether optimizer step ``step`` (default: the coming one) sends or waits; the same on all ranks."""
-        return any(self.gradients) or self._syncs(self.step + 1 if step is None else step)
+        if step is None:
+            step = self.step + 1
+        return any(self.gradients) or self._has_sync_at(step)
 
-    def _syncs(self, step: int) -> bool:
+    def _has_sync_at(self, step: int) -> bool:
         """Whether a sync other than one of gradients sends or waits at this step."""
-        for runner in self.runners:  # asked several times in each step
+        # Plain loops are faster than any(), and this is called several times in each step.
+        for runner in self.runners:
             if self.schedule.may_be_due(runner.sync, step):
                 return True
             for lane in runner.lanes:
@@ -290,10 +342,11 @@ class Engine(EngineState):
         Plans that only communicate with neighbors never do, nor do rounds that end without the slowest ranks. For them it is every
         32nd communicating step, so that ranks can agree on something, such as stopping.
         """
-        step = self.step + 1 if step is None else step
+        if step is None:
+            step = self.step + 1
         if not self.communicates(step):
             return False
-        return self.together or step % 32 == 0
+        return self.together or step % _AGREE_EVERY == 0
 
     @cached_property
     def together(self) -> bool:
@@ -304,8 +357,15 @@ class Engine(EngineState):
 
     @property
     def carrier(self) -> LeaveOut | GradientHalf | None:
-        """The component that carries requests for an agreement, such as to stop, in each round; ``None`` if there is none."""
-        return self.world.leave_out or (self.half if self.half.carries else None)
+        """The object through which a rank asks all others for an agreement, such as to stop.
+
+        The request travels with the messages of a round. ``None`` if this plan's messages have no room for it.
+        """
+        if self.world.leave_out is not None:
+            return self.world.leave_out
+        if self.half.sends_requests:
+            return self.half
+        return None
 
     @property
     def sent_rounds(self) -> int:
@@ -330,13 +390,19 @@ class Engine(EngineState):
     @property
     def can_skip_step_hooks(self) -> bool:
         """Whether :meth:`count` can take the place of :meth:`before_step` and :meth:`after_step` in the coming step."""
-        return self._may_rest and (self.step > 0 or not self.shares_start) and not self._syncs(self.step + 1)
+        if self.step == 0 and self.shares_start:
+            return False
+        return self._plan_can_skip_hooks and not self._has_sync_at(self.step + 1)
 
     @cached_property
-    def _may_rest(self) -> bool:
+    def _plan_can_skip_hooks(self) -> bool:
         """Whether the plan allows any step to skip :meth:`before_step` and :meth:`after_step`."""
-        with_gradients = any(self.gradients) and (self.buffer_runner is not None or self.plan.compare_every > 0)
-        return self._after_only and not (self.corrections or with_gradients or self.world.leave_out is not None)
+        if self.corrections or self.world.leave_out is not None:
+            return False
+        has_work_after_step = self.buffer_runner is not None or self.plan.compare_every > 0
+        if any(self.gradients) and has_work_after_step:
+            return False
+        return self._after_only
 
     def count(self) -> None:
         """Count a step, after the optimizer's update."""
@@ -357,18 +423,21 @@ class Engine(EngineState):
         Only with ``leave_out``, see :class:`~lightning_dopt.comm.leave_out.LeaveOut`. Call everything else as always: it applies
         the results that this rank has missed, then sends what it already has.
         """
-        if self._lateness[0] != self.step:  # the answer depends on the time, and must not change within a step
-            self._lateness = (self.step, self._late())
-        return self._lateness[1]
+        # The answer depends on the time, and must not change within a step.
+        if self._is_late_step != self.step:
+            self._is_late = self._is_late_now()
+            self._is_late_step = self.step
+        return self._is_late
 
-    def _late(self) -> bool:
+    def _is_late_now(self) -> bool:
         timing = self.world.leave_out
-        if timing is None or not (self.half.late.kept or self._keeps_changes()):
+        if timing is None:
             return False
-        return not timing.has_time(self.world.now, self.plan.syncs[0].when.period or 1)
-
-    def _keeps_changes(self) -> bool:
-        return any(lane.late is not None for runner in self.runners for lane in runner.lanes)
+        has_unsent_work = bool(self.half.late.kept) or any(lane.late is not None for lane in lanes_of(self.runners))
+        if not has_unsent_work:
+            return False
+        round_steps = self.plan.syncs[0].when.period or 1
+        return not timing.has_time(self.world.now, round_steps)
 
     def skip(self, steps: int) -> None:
         """Let this rank leave out the next ``steps`` optimizer steps; nothing may be sent or applied in them.
@@ -404,32 +473,38 @@ class Engine(EngineState):
 
         A correction may move the parameters here, until :meth:`on_gradients`.
         """
+        # Loops call this for each micro-batch.
         if self._begun:
             return
-        self._begun = True  # it is called for each micro-batch, and runs once
-        if self.shares_start and not self.step:
+        self._begun = True
+        if self.step == 0 and self.shares_start:
             yield from self._share_start()
         self.schedule.begin_rounds(self.step)
-        step = self.world.step = self.step + 1
+        step = self.step + 1
+        self.world.step = step
+
         for runner in self.runners:
-            order = runner.sync.apply.order
-            if order != "atc" and self.schedule.may_be_due(runner.sync, step):
+            sends_before_forward = runner.sync.apply.order != "atc"
+            if sends_before_forward and self.schedule.may_be_due(runner.sync, step):
                 self.flat.reclaim()
-                kept = self.zero_rates.keep()
-                yield from self._rounds.begin(runner, step)
-                self.zero_rates.restore(kept)
-        due = {runner.sync.what.slot for runner in self.between if runner.sync.when.due(step)}
+                frozen = self.zero_rates.keep()
+                yield from self._rounds.before_forward(runner, step)
+                self.zero_rates.restore(frozen)
+
+        due_between_passes: set[str] = set()
         if self.between:
+            due_between_passes = {runner.sync.what.slot for runner in self.between if runner.sync.when.due(step)}
             self.flat.reclaim()
         for correction in self.corrections:
-            correction.on_begin(due)
+            correction.on_begin(due_between_passes)
 
     def _share_start(self) -> Comm[None]:
         self.flat.reclaim()
-        lanes = [lane for runner in self.runners if not runner.packed for lane in runner.lanes]
-        anchors = {f.name: f.of(lane.anchor) for lane in lanes if lane.anchor is not None for f in lane.lane.fields}
-        if (yield from share_start(self.plan, self.parameters, anchors, self.world)):
-            self._replace_plan(self.plan)  # anchors and corrections have copied the earlier weights
+        anchors = anchors_by_name(runner for runner in self.runners if not runner.packed)
+        differed = yield from share_start(self.plan, self.parameters, anchors, self.world)
+        if differed:
+            # Anchors and corrections have copied the earlier weights.
+            self._replace_plan(self.plan)
 
     @property
     def passes(self) -> int:
@@ -486,49 +561,65 @@ class Engine(EngineState):
         """Count the step and run the syncs that are due. Call it after each optimizer step, also one that loss scaling skipped."""
         self.count()
         step = self.step
-        if self.placement.is_open and self.communicates(step):
-            self._settle()
+        if self.placement.is_provisional and self.communicates(step):
+            self._settle_placement()
         for correction in self.corrections:
             correction.on_stepped()
-        if self.communicates(step) and (self.runners or self.corrections or self.plan.compare_every):
+
+        compare_every = self.plan.compare_every
+        reads_weights = self.runners or self.corrections or compare_every
+        if reads_weights and self.communicates(step):
             self.flat.reclaim()
-        if self.plan.compare_every and step % self.plan.compare_every == 0 and self.world.size > 1:
-            yield from self._compare(step)
-        yield from self.schedule.measure(step)  # before the rounds: the distance decides whether they are due
-        kept = self.zero_rates.keep()  # outer momentum would move parameters with a learning rate of zero
+        if compare_every and step % compare_every == 0 and self.world.size > 1:
+            yield from self._check_equal(step)
+        # The distance between the replicas decides whether some rounds are due, so it comes first.
+        yield from self.schedule.measure(step)
+
+        # Outer momentum would move parameters with a learning rate of zero.
+        frozen = self.zero_rates.keep()
         if self.fitter is not None:
-            yield from self.fitter.apply(step)
-        fitter = self.fitter if self.fitter is not None and step == self.fitter.next_step else None
-        if fitter is not None:
-            yield from fitter.before_send()  # first, since it may change the codec of the next message
-        if self._buffers_first:
-            yield from self._average_buffers(step)
+            # The fitter may change the codec and the schedule of the message that is sent below.
+            yield from self.fitter.before_rounds(step)
+        if self._buffers_first and self.buffer_runner is not None:
+            yield from self._average_buffers(self.buffer_runner, step)
         for runner in self.runners:
-            yield from self._rounds.tick(runner, step)
-            if any(c.rechosen() for c in self.corrections):
-                for other in self.all_runners:
-                    if other.sync.what.slot in ("parameters", "gradients"):
-                        other.renew()
-        self.zero_rates.restore(kept)
-        if fitter is not None:
-            fitter.after_send(step)
-        if not self._buffers_first:
-            yield from self._average_buffers(step)
+            yield from self._rounds.after_update(runner, step)
+            if self.corrections:
+                self._follow_new_masks()
+        self.zero_rates.restore(frozen)
+        if self.fitter is not None:
+            self.fitter.after_rounds(step)
+        if not self._buffers_first and self.buffer_runner is not None:
+            yield from self._average_buffers(self.buffer_runner, step)
         self.world.end_round()
 
-    def _average_buffers(self, step: int) -> Comm[None]:
-        host = self._buffer_host
-        if self.buffer_runner is None or host is None:
-            return
-        fitter = self.fitter if host.what.slot == "parameters" else None
-        if self.schedule.due(host, step) if fitter is None else fitter.averages_buffers(step):
-            yield from self._rounds.average_buffers(self.buffer_runner, step)
+    def _follow_new_masks(self) -> None:
+        """Reset the syncs if a correction has chosen other elements to train: their state belongs to the old ones."""
+        if any(correction.rechosen() for correction in self.corrections):
+            for runner in self.all_runners:
+                if runner.sync.what.slot in ("parameters", "gradients"):
+                    runner.renew()
 
-    def _compare(self, step: int) -> Comm[None]:
+    def _average_buffers(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Average the module's buffers if that is due."""
+        sync = self._buffers_follow
+        if sync is None:
+            return
+        if self.fitter is not None and sync.what.slot == "parameters":
+            is_due = self.fitter.averages_buffers(step)
+        else:
+            is_due = self.schedule.due(sync, step)
+        if is_due:
+            yield from self._rounds.average_buffers(runner, step)
+
+    def _check_equal(self, step: int) -> Comm[None]:
         """Check that the parameters of all ranks are equal to the last bit; see :class:`~lightning_dopt.Plan`."""
         label = next(g.runner.label for runners in self.gradients for g in runners)
-        chosen = {n for s in self.plan if s.what.slot == "gradients" for n in selected(s, self.parameters)}
-        lanes = self.flat.select([n for n in self.parameters if n in chosen])
+        synced: set[str] = set()
+        for sync in self.plan:
+            if sync.what.slot == "gradients":
+                synced.update(selected(sync, self.parameters))
+        lanes = self.flat.select(synced)
         yield from self.checks.equal(lanes, label, step)
 
     def restart(self) -> Comm[None]:
@@ -538,40 +629,32 @@ class Engine(EngineState):
         """
         yield from self._rounds.drift.wait_pending()
         for runner in self.runners:
-            if runner.refers or runner.remembers:
-                yield from runner.wait_pending()  # a collective cannot be cancelled, only its result dropped
-                for lane in runner.lanes:
-                    lane.abandon()
-                    lane.holds = False
-                runner.stale = any(lane.anchor is not None for lane in runner.lanes)
+            yield from runner.restart()
 
     def never_averages(self, steps: float) -> bool:
         """Whether no average of parameters or gradients reaches this replica in a run of ``steps`` steps."""
-        runners = [r for r in self.runners if r.sync.what.slot == "parameters"]
-        averaged = any(self.gradients) or any(r.rounds or r.sync.when.at_end for r in runners)
-        if averaged or not runners or steps > self.step + _FAR:
+        runners = of_parameters(self.runners)
+        if any(self.gradients) or not runners:
             return False
-        coming = range(self.step + 1, int(steps) + 1)
-        return not any(self.schedule.may_be_due(r.sync, step) for step in coming for r in runners)
+        if any(runner.rounds or runner.sync.when.at_end for runner in runners):
+            return False
+        if steps > self.step + _LOOKAHEAD:
+            return False
+        remaining = range(self.step + 1, int(steps) + 1)
+        return not any(self.schedule.may_be_due(runner.sync, step) for step in remaining for runner in runners)
 
     @on_lanes
     def finish(self) -> Comm[None]:
         """After the last step: apply what is in flight, then run the syncs that are due at the end."""
-        _later.flush()  # deferred checks must raise their errors before the last weights are sent
+        # Deferred checks must raise their errors before the last weights are sent.
+        _later.flush()
         self.world.step = self.step
         self.flat.reclaim()
         if self.fitter is not None:
             yield from self.fitter.wait_pending()
-        kept = self.zero_rates.keep()
-        for runner in self.runners:
-            if self.plan.last_round and runner.sync.what.slot == "parameters":
-                yield from self._rounds.close(runner, self.step)
-            for lane in runner.lanes:
-                yield from lane.drain()
-        for runner in self.runners:
-            if runner.sync.when.at_end:
-                yield from self._rounds.run(runner, self.step)
-        self.zero_rates.restore(kept)
+        frozen = self.zero_rates.keep()
+        yield from self._rounds.finish(self.runners, self.step)
+        self.zero_rates.restore(frozen)
         if self.buffer_runner is not None and self.buffer_runner.sync.when.at_end:
             yield from self._rounds.average_buffers(self.buffer_runner, self.step)
         yield from self._rounds.drift.wait_pending()
@@ -607,7 +690,8 @@ class Engine(EngineState):
 
     def wait_pending(self) -> Comm[None]:
         """Wait for everything in flight without applying it, so that the state can be saved."""
-        self.schedule.begin_rounds(self.step, only_by_size=True)  # a result may change the size of the next message
+        # A result may change the size of the next message.
+        self.schedule.begin_rounds(self.step, only_by_size=True)
         for runner in self.runners:
             yield from runner.wait_pending()
         yield from self._rounds.drift.wait_pending()

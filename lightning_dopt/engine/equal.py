@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -33,7 +34,8 @@ def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None)
     if dist.get_world_size(group) == 1:
         return [False] * len(tensors)
     own = digests(tensors)
-    if len(set(plain.all_gather(hash(tuple(own)), group))) == 1:  # one number if all are equal
+    # If all tensors are equal, one number shows it.
+    if len(set(plain.all_gather(hash(tuple(own)), group))) == 1:
         return [False] * len(tensors)
     return [len(set(values)) > 1 for values in zip(*plain.all_gather(own, group), strict=True)]
 
@@ -50,13 +52,22 @@ def share(tensors: Sequence[Tensor], source: int, group: dist.ProcessGroup | Non
             if not differs:
                 continue
             part = distinct(tensor.data)
-            whole = part.contiguous()  # backends need contiguous memory
-            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)  # as bytes, for any type
+            # Backends need contiguous memory.
+            whole = part.contiguous()
+            # Sending bytes works for any dtype.
+            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)
             outside.count_broadcast(whole.nbytes, source, group)
             sent += whole.nbytes
             if whole.data_ptr() != part.data_ptr():
                 part.copy_(whole)
     return sent
+
+
+class KeptMean(NamedTuple):
+    """A mean, with the hash that this rank's tensor had when the mean was taken."""
+
+    digest: int
+    mean: Tensor
 
 
 class KnownMeans:
@@ -68,17 +79,20 @@ class KnownMeans:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.kept: dict[Hashable, tuple[int, Tensor]] = {}
-        """By name, the digest of this rank's tensor when its mean was taken, and that mean."""
+        self.kept: dict[Hashable, KeptMean] = {}
         self._unknown: dict[Hashable, int] = {}
+        """The hashes of the tensors for which :meth:`find` knew no mean."""
 
     def find(self, tensors: Mapping[Hashable, Tensor], device: torch.device) -> Comm[dict[Hashable, Tensor]]:
         """Return the known means by name: the tensor itself where it is equal on all ranks. Sends 24 bytes for each."""
         if self.world.size == 1 or not tensors:
             return dict(tensors)
         own = dict(zip(tensors, digests(tensors.values()), strict=True))
-        # The maximum of ~value gives the minimum of value; unlike a minus, ~ cannot overflow.
-        rows = [[value, ~value, name not in self.kept or self.kept[name][0] != value] for name, value in own.items()]
+        rows = []
+        for name, digest in own.items():
+            changed = name not in self.kept or self.kept[name].digest != digest
+            # The maximum of ~digest gives the minimum of digest. Unlike a minus, ~ cannot overflow.
+            rows.append([digest, ~digest, changed])
         largest = yield self.world.all_reduce_max(torch.tensor(rows, dtype=torch.int64, device=device), "consensus")
         known = {}
         for name, (high, low, changed) in zip(own, largest.tolist(), strict=True):
@@ -87,7 +101,7 @@ class KnownMeans:
                 self.kept.pop(name, None)
                 known[name] = tensors[name]
             elif not changed:
-                known[name] = self.kept[name][1]
+                known[name] = self.kept[name].mean
             else:
                 self.kept.pop(name, None)
                 self._unknown[name] = own[name]
@@ -97,7 +111,7 @@ class KnownMeans:
         """Keep the means that :meth:`find` did not know, without a copy, until :meth:`forget`."""
         for name, mean in means.items():
             if name in self._unknown:
-                self.kept[name] = (self._unknown.pop(name), mean)
+                self.kept[name] = KeptMean(self._unknown.pop(name), mean)
 
     def forget(self) -> None:
         """Free the means, because training continues."""

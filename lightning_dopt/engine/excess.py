@@ -12,7 +12,8 @@ def warn_of_excess(runners: Iterable[SyncRunner], size: int) -> None:
     """Say which syncs send more bytes than an all-reduce of the same tensors without a codec would."""
     for runner in runners:
         costs = [lane.channel.at(0).costs() for lane in runner.lanes]
-        sent, plain = sum(cost[0] for cost in costs), sum(cost[1] for cost in costs)
+        sent = sum(compressed for compressed, _ in costs)
+        plain = sum(uncompressed for _, uncompressed in costs)
         if sent > plain:
             warnings.warn(
                 f"Sync(codec={runner.sync.codec!r}): with {size} ranks each sends {sent:,} B per round, more than {plain:,} B "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -14,7 +13,7 @@ from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.flat.slots import Lane
 
 _SMALL = 2**22
-"""Bytes of buffers that are kept between rounds that are far apart."""
+"""Buffers up to this number of bytes are kept even if rounds are far apart."""
 
 
 class Flight:
@@ -24,14 +23,15 @@ class Flight:
         own: This rank's message as receivers decode it (``None`` if it is not needed).
         sent: The live tensor when the message was sent (``None`` if it is not needed).
         step: The optimizer step of the send.
-        buffers: Memory of the channel that the message uses, see :class:`Buffers`.
+        buffers: Memory of the channel that the message uses, see :class:`BufferPool`.
         hops: How many waits there are until the result is complete.
         done: How many of the ``hops`` are over.
         side: The stream that packs and unpacks the message; ``None``: the current one.
     """
 
     def __init__(self, comm: Comm[Tensor], step: int, side: SideStream | None = None) -> None:
-        self.step, self.side = step, side
+        self.step = step
+        self.side = side
         self.own: Tensor | None = None
         self.sent: Tensor | None = None
         self.buffers: list[Tensor] = []
@@ -46,19 +46,27 @@ class Flight:
         self._continue(None)
 
     def _continue(self, answer: object) -> None:
-        """Run up to the next wait, or to the result."""
-        with self.side.work() if self.side is not None else nullcontext():
-            try:
-                pending = self._comm.send(answer)
-            except StopIteration as stop:
-                self._result = stop.value
-                if self.side is None:  # frees the bytes that were received; another stream may still read them
-                    self._pending = None
-                return
-        self._pending = pending if self.side is None else self.side.waiting(pending)
+        """Continue the coroutine with the result of the last hop, on the flight's stream."""
+        if self.side is None:
+            # At the end this drops the last transfer, which frees the bytes that were received.
+            self._pending = self._run_to_next_wait(answer)
+            return
+        with self.side.work():
+            pending = self._run_to_next_wait(answer)
+        # Here the last transfer is kept, since the side stream may still be reading its bytes.
+        if pending is not None:
+            self._pending = self.side.waiting(pending)
+
+    def _run_to_next_wait(self, answer: object) -> Pending | None:
+        """Return the next transfer that the coroutine waits for, or ``None`` once it has its result."""
+        try:
+            return self._comm.send(answer)
+        except StopIteration as stop:
+            self._result = stop.value
+            return None
 
     @property
-    def landed(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the result is complete."""
         return self._result is not None
 
@@ -67,14 +75,16 @@ class Flight:
         while self._result is None:
             yield from self.advance()
         if self.side is not None:
-            self.side.join()  # the caller reads the result on the current stream
+            # The caller reads the result on the current stream.
+            self.side.join()
         return self._result
 
     def advance(self) -> Comm[None]:
         """Wait for the pending communication, and start the next one if the message needs several."""
         if self._result is not None:
             return
-        if self._pending is None:  # it was left to begin now
+        # A channel that sends serially has not started its flight.
+        if self._pending is None:
             self.start()
             return
         answer = yield self._pending
@@ -90,8 +100,10 @@ class Flight:
     def from_state_dict(cls, state: Mapping[str, Any], device: torch.device | None = None) -> Flight:
         """The complete result of a checkpoint, on ``device``; ``None`` leaves its tensors where they are."""
         flight = cls(_complete(), int(state["step"]))
-        tensors = (state[name] for name in ("own", "sent", "result"))
-        flight.own, flight.sent, flight._result = (None if t is None else t.to(device) for t in tensors)
+        tensors = {name: state[name].to(device) for name in ("own", "sent", "result") if state[name] is not None}
+        flight.own = tensors.get("own")
+        flight.sent = tensors.get("sent")
+        flight._result = tensors.get("result")
         return flight
 
 
@@ -100,7 +112,7 @@ def _complete() -> Comm[Tensor]:
     yield
 
 
-class Buffers:
+class BufferPool:
     """Memory that the messages of a lane use one after the other.
 
     Args:
@@ -115,14 +127,15 @@ class Buffers:
         self._boxes: dict[tuple[int, int], Tensor] = {}
 
     def take(self, taken: list[Tensor]) -> Tensor:
-        """A tensor for one message, with any content; added to ``taken``, to be given back."""
-        lane = self.lane
-        buffer = self._free.pop() if self._free else lane.live.new_empty(lane.numel, dtype=lane.message_dtype)
+        """Return an uninitialized tensor for one message, and append it to ``taken``, the buffers of its flight."""
+        if not self._free:
+            self._free.append(self.lane.live.new_empty(self.lane.numel, dtype=self.lane.message_dtype))
+        buffer = self._free.pop()
         taken.append(buffer)
         return buffer
 
     def give_back(self, flight: Flight) -> None:
-        """The result of ``flight`` has been used: others may use its memory."""
+        """Take back the buffers of a flight, once its result has been used."""
         if self.keeps:
             self._free.extend(flight.buffers)
         else:
@@ -130,7 +143,7 @@ class Buffers:
         flight.buffers = []
 
     def boxes(self, lengths: Mapping[int, int]) -> dict[int, Tensor]:
-        """Memory for bytes to be received from each rank; the next call gives the same memory again."""
+        """Return a receive buffer for each rank, given ``{rank: bytes}``. The next call returns the same memory again."""
         found = {}
         for place, (rank, length) in enumerate(sorted(lengths.items())):
             if (place, length) not in self._boxes:

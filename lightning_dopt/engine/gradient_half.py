@@ -13,10 +13,10 @@ leave the same parameters without a gradient. The :class:`Mode` of a step says w
 The scan replaces gradients that are not finite by zeros, so that they reach no memory and no other rank. Once the flags show
 that a rank had such gradients, the step is refused instead of applied.
 
-A step is ``STREAMED`` or ``QUIET`` if it was watched. Flags without news make the next watched step ``QUIET``, where buckets are
-summed in place on the host. It stays so until a rank has news and raises the :class:`~lightning_dopt.engine.alarm.Alarm`. Then all
-ranks exchange flags in that step, and in ``STREAMED`` steps until the flags are without news again. Every change of mode follows
-from what all ranks have received, so they issue the same collectives in the same order.
+A step is ``STREAMED`` or ``QUIET`` if it was watched. If no rank has set a bit of its flag, and buckets are summed in place on the
+host, the next watched step is ``QUIET``. It stays so until a rank has a bit to set, and raises the
+:class:`~lightning_dopt.engine.alarm.Alarm`. Then all ranks exchange flags in that step, and in ``STREAMED`` steps until no bit is
+set. Every change of mode follows from what all ranks have received, so they issue the same collectives in the same order.
 
 With loss scaling an all-reduce of its own replaces the scan, and comes before all else: the scaler skips the step.
 """
@@ -98,22 +98,26 @@ class GradientHalf:
         runners: Sequence[Sequence[GradientRunner]],
         between: Sequence[SyncRunner],
     ) -> None:
-        self.parameters, self.groups, self.world = parameters, groups, world
-        self.corrections, self.device = corrections, device
+        self.parameters = parameters
+        self.groups = groups
+        self.world = world
+        self.corrections = corrections
+        self.device = device
         self.among = _among(plan, world)
         """The ranks that have the same gradients after a sync: they agree on which parameters have one, and whether to skip."""
-        self._filled = any(correction.needs_gradients for correction in plan.corrections)
+        self._fills_missing_gradients = any(correction.needs_gradients for correction in plan.corrections)
         self.on_nonfinite = plan.nonfinite(world.size)
         self.guarded = self.on_nonfinite != "ignore"
         """Whether gradients are checked."""
         checks_first = self.guarded and (self.on_nonfinite == "skip" or not self.corrections)
         self._unwatched_mode = Mode.FLAGS_FIRST if checks_first else Mode.FLAGS_BEHIND
-        self.runners, self.between = runners, between
+        self.runners = runners
+        self.between = between
         self.late = LateGradients(parameters, world)
         self.skipped = 0
         """Steps that ``on_nonfinite="skip"`` has skipped."""
         self.step = 0
-        self.carries = self._carries()
+        self.sends_requests = self._can_send_requests()
         """Whether all ranks learn in every step if one of them :attr:`asks`; on an accelerator they learn it a step later."""
         self._earlier_flags: Callable[[], list[int]] = list
         """Returns the ranks' flags of the step before, which an accelerator has copied to the host meanwhile."""
@@ -129,7 +133,7 @@ class GradientHalf:
         return not (any(self.runners) or self.corrections or self.guarded)
 
     def perturb(self, step: int, group: int) -> Comm[None]:
-        """See :meth:`Engine.perturb`."""
+        """Run the syncs between the two passes of a step, then let the corrections move the parameters."""
         names = self.groups[group]
         self.world.step = step
         for correction in self.corrections:
@@ -142,18 +146,23 @@ class GradientHalf:
             correction.perturb(names)
 
     def watch(self, step: int, group: int) -> None:
-        """See :meth:`Engine.watch_gradients`."""
-        if self.corrections or self.world.clock is not None or self.world.leave_out is not None:
-            if self.world.leave_out is None and all(correction.passes == 1 for correction in self.corrections):
+        """Let the buckets be sent during backward if the plan allows it; see :meth:`Engine.watch_gradients`."""
+        if self.world.leave_out is not None:
+            return
+        # Corrections must see the gradients before they are sent, and a virtual clock knows no overlap with backward.
+        if self.corrections or self.world.clock is not None:
+            if all(correction.passes == 1 for correction in self.corrections):
                 for gradient in self.runners[group]:
                     gradient.collect()
             return
         self.world.step = step
-        quiet = self._agreed[group].watched_mode is Mode.QUIET
+        flags_changed = None
+        if self._agreed[group].watched_mode is Mode.QUIET:
+            flags_changed = partial(self._flags_changed, group)
         for gradient in self.runners[group]:
-            gradient.watch(partial(self._has_news, group) if quiet else None)
+            gradient.watch(flags_changed)
 
-    def _has_news(self, group: int) -> bool:
+    def _flags_changed(self, group: int) -> bool:
         """Whether this rank's flags differ from those of the last exchange."""
         (gradient,) = self.runners[group]
         return self.asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
@@ -165,15 +174,16 @@ class GradientHalf:
                 gradient.close()
 
     def run(self, step: int, scale: float | None, group: int) -> Comm[None]:
-        """See :meth:`Engine.on_gradients`.
+        """Correct and exchange the gradients of one optimizer; see :meth:`Engine.on_gradients`.
 
         Args:
             step: The current optimizer step.
-            scale: Loss scale of the gradients, if there is one.
+            scale: Loss scale of the gradients, if has_gradient is one.
             group: Which of the gradient groups is about to step.
         """
         self.step = self.world.step = step
-        names, gradients = self.groups[group], self.runners[group]
+        names = self.groups[group]
+        gradients = self.runners[group]
         if not (gradients or self.corrections or self.guarded):
             return
         if self.world.leave_out is not None and gradients:
@@ -183,24 +193,36 @@ class GradientHalf:
         if self.corrections or scale is not None:
             self._densify(names)
         if scale is not None:
-            if not (yield from self._finite(group)):
+            all_finite = yield from self._finite(group)
+            if not all_finite:
                 return
-            self._scale(names, 1.0 / scale)  # memories must not hold a scale, which changes between steps
-        if not (yield from self._exchange(group, scaled=scale is not None)):
+            # Memories must not hold a scale, which changes between steps.
+            self._scale(names, 1.0 / scale)
+        accepted = yield from self._exchange(group, scaled=scale is not None)
+        if not accepted:
             return
+
         used = self._agreed[group].used
         for gradient in gradients:
-            count = len(gradient.present)
-            yield from gradient.apply(None if used is None else used[:count])
-            used = None if used is None else used[count:]
+            if used is None:
+                yield from gradient.apply()
+            else:
+                # `used` has the parameters of all syncs, one sync after the other.
+                count = len(gradient.present)
+                yield from gradient.apply(used[:count])
+                used = used[count:]
         if scale is not None:
-            self._scale(names, scale)  # the scaler divides by it again
+            # The scaler divides by it again.
+            self._scale(names, scale)
 
     def _exchange(self, group: int, scaled: bool) -> Comm[bool]:
         """Choose the coroutine of this step's :class:`Mode`. Each waits for all buckets, and returns whether to apply them."""
         gradients = self.runners[group]
-        if gradients and gradients[0].watching:  # all of a group are watched, or none
-            return self._quiet(group) if self._agreed[group].watched_mode is Mode.QUIET else self._streamed(group)
+        # Either all syncs of a group are watched, or none.
+        if gradients and gradients[0].watching:
+            if self._agreed[group].watched_mode is Mode.QUIET:
+                return self._quiet(group)
+            return self._streamed(group)
         if self._unwatched_mode is Mode.FLAGS_FIRST and not scaled:
             return self._flags_first(group)
         return self._flags_behind(group, scans=self.guarded and not scaled)
@@ -211,7 +233,8 @@ class GradientHalf:
         flags = yield from _wait(self._send_flags(group, bad))
         if not self._accept(group, flags, checked=True):
             return False
-        _silence(own, bad)  # an accelerator's flags have not been read yet
+        # On an accelerator the flags have not been read yet, so the gradients may still be bad.
+        _silence(own, bad)
         self._send_buckets(group)
         for gradient in self.runners[group]:
             yield from gradient.wait_pending()
@@ -229,7 +252,10 @@ class GradientHalf:
 
     def _streamed(self, group: int) -> Comm[bool]:
         self._send_buckets(group)
-        return self._finish(group, _any_nonfinite_bucket(self.runners[group]) if self.guarded else None)
+        bad = None
+        if self.guarded:
+            bad = _any_nonfinite_bucket(self.runners[group])
+        return self._finish(group, bad)
 
     def _quiet(self, group: int) -> Comm[bool]:
         (gradient,) = self.runners[group]
@@ -239,7 +265,8 @@ class GradientHalf:
             return True
         pending = self._send_flags(group, gradient.nonfinite if self.guarded else None)
         yield from gradient.alarm.restore(gradient.runner.lanes[0].channel.world, gradient.runner.label)
-        return self._conclude(group, (yield from _wait(pending)), checked=self.guarded)
+        flags = yield from _wait(pending)
+        return self._conclude(group, flags, checked=self.guarded)
 
     def _send_buckets(self, group: int) -> None:
         """Correct the gradients, and send the buckets that have not left during backward."""
@@ -256,7 +283,8 @@ class GradientHalf:
         pending = self._send_flags(group, bad)
         for gradient in self.runners[group]:
             yield from gradient.wait_pending()
-        return self._conclude(group, (yield from _wait(pending)), checked=bad is not None)
+        flags = yield from _wait(pending)
+        return self._conclude(group, flags, checked=bad is not None)
 
     def _conclude(self, group: int, flags: Tensor | None, checked: bool) -> bool:
         """Act on flags that came with the buckets; return whether to apply them."""
@@ -266,21 +294,30 @@ class GradientHalf:
         return True
 
     def _accept(self, group: int, flags: Tensor | None, checked: bool) -> bool:
-        """Read the flags, if there are any; return whether the step continues."""
+        """Read the flags, if has_gradient are any; return whether the step continues."""
         if flags is None:
             return True
         bad = self._read_flags(group, flags)
         return not (checked and self.refused(group, bad))
 
-    def _carries(self) -> bool:
-        world, groups = self.world, range(len(self.groups))
-        every = all(self.runners) and (self.guarded or all(map(self._shares, groups)))
-        return every and world.size > 1 and world.links is None and self.among is world
+    def _can_send_requests(self) -> bool:
+        """Return whether the flags of every step reach all ranks."""
+        world = self.world
+        if world.size == 1 or world.links is not None or self.among is not world:
+            return False
+        if not all(self.runners):
+            return False
+        return self.guarded or all(self._has_common_result(group) for group in range(len(self.groups)))
 
-    def _shares(self, group: int) -> bool:
+    def _has_common_result(self, group: int) -> bool:
         """Whether all ranks have the same gradients after the syncs, so that they must agree on which parameters have one."""
-        topologies = [gradient.runner.sync.topology for gradient in self.runners[group]]
-        return not self._filled and all(t.one_result or t.is_mean(self.among.size) for t in topologies)
+        if self._fills_missing_gradients:
+            return False
+        for gradient in self.runners[group]:
+            topology = gradient.runner.sync.topology
+            if not (topology.one_result or topology.is_mean(self.among.size)):
+                return False
+        return True
 
     def _send_flags(self, group: int, bad: Tensor | None) -> Pending | Tensor | None:
         """Start the exchange of flags: whether this rank's gradients are finite, and which parameters have one here.
@@ -293,48 +330,63 @@ class GradientHalf:
             bad: Whether this rank's gradients are not finite; ``None`` if gradients are not checked.
 
         Returns:
-            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if there is nothing to send.
+            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if has_gradient is nothing to send.
         """
-        gradients, size = self.runners[group], self.world.size
-        present = [there for gradient in gradients for there in gradient.present] if self._shares(group) else []
+        gradients = self.runners[group]
+        size = self.world.size
+        present: list[bool] = []
+        if self._has_common_result(group):
+            for gradient in gradients:
+                present += gradient.present
         if bad is None and not present:
             return None
-        of_ranks = [0] * size
-        if self.carries:
+        rank_flags = [0] * size
+        if self.sends_requests:
             agreed = self._agreed[group]
-            of_ranks[self.world.rank] = _CHANGED * (present != agreed.present) + _ASKS * self.asks
+            if present != agreed.present:
+                rank_flags[self.world.rank] |= _CHANGED
+            if self.asks:
+                rank_flags[self.world.rank] |= _ASKS
             agreed.present = present
-        flags = upload([*of_ranks, *present], torch.uint8, self.device)
+        flags = upload([*rank_flags, *present], torch.uint8, self.device)
         if bad is not None and bad is not nonfinite.FINITE:
+            # This sets the bit _NONFINITE on the device. Reading `bad` on the host would wait for it.
             flags[self.world.rank] += bad.to(self.device)
-        if size == 1 or not gradients:  # without gradient syncs it is this rank's own affair
+        # Without gradient syncs, each rank decides for itself.
+        if size == 1 or not gradients:
             return flags
         return self.among.all_reduce_max(flags, gradients[0].runner.label)
 
     def _read_flags(self, group: int, received: Tensor) -> Tensor:
-        """Note the news of all ranks, and return for each whether its gradients are not finite."""
+        """Note the next mode and the ranks' requests. Return for each rank whether its gradients are not finite."""
         flags = received[: self.world.size]
-        if not self.carries:
+        if not self.sends_requests:
             return flags
         if flags.is_cpu:
-            news, gradients = flags.tolist(), self.runners[group]
-            quiet = not any(news) and len(gradients) == 1 and gradients[0].in_place
+            rank_flags = flags.tolist()
+            gradients = self.runners[group]
+            quiet = not any(rank_flags) and len(gradients) == 1 and gradients[0].in_place
             self._agreed[group].watched_mode = Mode.QUIET if quiet else Mode.STREAMED
         else:
-            news = self._earlier_flags()
-            self._earlier_flags = _later.copying(flags)  # read a step later, so that the host need not wait
-        self.asked = self.asked or any(flag >= _ASKS for flag in news)
+            rank_flags = self._earlier_flags()
+            # The flags are read a step later, so that the host need not wait.
+            self._earlier_flags = _later.copying(flags)
+        if any(flag & _ASKS for flag in rank_flags):
+            self.asked = True
         return flags & _NONFINITE
 
-    def used(self, gradients: Sequence[GradientRunner], told: Tensor | None) -> list[bool] | None:
-        """Which parameters have a gradient on some rank; ``None``: all, or all that this rank need know of.
+    def used(self, gradients: Sequence[GradientRunner], received: Tensor | None) -> list[bool] | None:
+        """Return which parameters have a gradient on some rank; ``None`` if all of them are to get the result.
 
         Raises:
             ValueError: no rank has ever had a gradient for these parameters.
         """
-        flags = told[self.world.size :] if told is not None else None
-        if flags is None or not len(flags) or all(there for gradient in gradients for there in gradient.present):
-            return None  # where there is a device it need not be waited for
+        if received is None:
+            return None
+        flags = received[self.world.size :]
+        # If this rank has all gradients, the answer is known without waiting for the device.
+        if len(flags) == 0 or all(all(gradient.present) for gradient in gradients):
+            return None
         used: list[bool] = flags.bool().tolist()
         if not any(used) and not gradients[0].runner.rounds:
             raise RefusalError(
@@ -360,18 +412,19 @@ class GradientHalf:
         if self.on_nonfinite == "raise" and not flags.is_cpu:
             _later.read(flags, partial(nonfinite.refuse, where, "those of a step without them"))
             return False
-        told = flags.tolist()
-        ranks = nonfinite.named(told)
+        received = flags.tolist()
+        ranks = nonfinite.named(received)
         if not ranks:
             return False
         for gradient in self.runners[group]:
             gradient.abandon()
         if self.on_nonfinite == "raise":
-            nonfinite.refuse(where, "as before the step", told)
+            nonfinite.refuse(where, "as before the step", received)
         for name in self.groups[group]:
             self.parameters[name].grad = None
         self.skipped += 1
-        if self.world.rank == int(ranks.split(",")[0]):  # one warning, from a rank that has the cause
+        # Only the first of these ranks warns.
+        if self.world.rank == next(rank for rank, bad in enumerate(received) if bad):
             warnings.warn(
                 f"{where}: the gradients of rank(s) {ranks} are not finite; the step is skipped", stacklevel=2
             )
@@ -388,7 +441,8 @@ class GradientHalf:
         """Whether all gradients of all ranks are finite. If not, every rank's become infinite, so that all ranks skip."""
         if not self.runners[group]:
             return True
-        grads = [g for name in self.groups[group] if (g := self.parameters[name].grad) is not None]
+        parameters = [self.parameters[name] for name in self.groups[group]]
+        grads = [parameter.grad for parameter in parameters if parameter.grad is not None]
         bad = torch.zeros(1, device=self.device)
         for g in grads:
             bad += (~torch.isfinite(g)).any()
@@ -403,19 +457,25 @@ class GradientHalf:
 def _among(plan: Plan, world: World) -> World:
     """This rank's site, if gradients are averaged in sites only; otherwise all ranks."""
     topologies = {sync.topology for sync in plan if sync.what.slot == "gradients"}
-    topology = topologies.pop() if len(topologies) == 1 else None
-    if topology is None or topology.complete or topology.site_size is None or topology.site_size >= world.size:
+    if len(topologies) != 1:
+        return world
+    (topology,) = topologies
+    if topology.complete or topology.site_size is None or topology.site_size >= world.size:
         return world
     return world.part(Sites(topology.site_size).members(world.size), fast=True)
 
 
 def _wait(flags: Pending | Tensor | None) -> Comm[Tensor | None]:
     """Wait for the flags of all ranks, if any were sent."""
-    return (yield flags) if isinstance(flags, Pending) else flags
+    if isinstance(flags, Pending):
+        received: Tensor = yield flags
+        return received
+    return flags
 
 
 def _silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
-    if not bad.is_cpu or bad:  # reading the flag would wait for an accelerator
+    # Reading the flag would wait for an accelerator.
+    if not bad.is_cpu or bad:
         nonfinite.silence(gradients, bad)
 
 

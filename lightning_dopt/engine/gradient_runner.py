@@ -42,21 +42,28 @@ class GradientRunner:
         undo: bool = False,
         adopts: bool = False,
     ) -> None:
-        self.guarded, self.undo = guarded, undo
+        self.guarded = guarded
+        self.undo = undo
         self.adopts = adopts and len(copies) > 1
         self._copied: list[int] = []
+        """The buckets with gradients that have been copied, and not yet freed."""
         self._collecting: list[set[str]] | None = None
+        """After :meth:`collect`, the names of the gradients that each bucket still lacks."""
         self.nonfinite = FINITE
         """Whether a bucket of this step was not finite."""
-        self.runner, self.copies = runner, copies
+        self.runner = runner
+        self.copies = copies
         place = {name: k for k, name in enumerate(parameters)}
         first = [min(place[f.name] for f in copy.lane.fields) for copy in copies]
         self.order = sorted(range(len(copies)), key=lambda k: -first[k])
         self.parameters = parameters
+        self._starts = list(accumulate((len(copy.parameters) for copy in copies), initial=0))
+        """Where the parameters of each bucket begin in :attr:`present`."""
         self._handles: list[RemovableHandle] = []
         self._missing: list[set[str]] | None = None
+        """After :meth:`watch`, the names of the gradients that each bucket still lacks."""
         self._sent = 0
-        self._has_news: Callable[[], bool] | None = None
+        self._flags_changed: Callable[[], bool] | None = None
         self.alarm = Alarm()
         """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
 
@@ -83,33 +90,35 @@ class GradientRunner:
         """Whether buckets are sent by themselves, before those of other ranks are known to be finite."""
         return self._missing is not None
 
-    def watch(self, has_news: Callable[[], bool] | None = None) -> None:
+    def watch(self, flags_changed: Callable[[], bool] | None = None) -> None:
         """Before the last backward of a step: from now on, send each bucket as soon as it is complete.
 
         A single bucket is complete when backward ends. It needs no hooks on the parameters, which cost 2 us each.
 
         Args:
-            has_news: Whether this rank raises the :attr:`alarm` in this step, asked before the last bucket is sent. ``None``: the
-                step has no alarm.
+            flags_changed: Whether this rank raises the :attr:`alarm` in this step, asked before the last bucket is sent.
+                ``None``: the step has no alarm.
         """
-        self._has_news = has_news
-        self._missing = self._hooked()
+        self._flags_changed = flags_changed
+        self._missing = self._install_hooks()
         self._sent = 0
         if self.guarded:
             self.nonfinite = FINITE
 
     def collect(self) -> None:
-        """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
+        """Before the last backward of a step that is not watched: move each bucket's gradients has_gradient, and send nothing."""
         if self.adopts:
-            self._collecting = self._hooked()
+            self._collecting = self._install_hooks()
 
-    def _hooked(self) -> list[set[str]]:
-        """Put hooks on the parameters, if there are several buckets, and return the names in each bucket."""
+    def _install_hooks(self) -> list[set[str]]:
+        """Put hooks on the parameters, if has_gradient are several buckets, and return the names in each bucket."""
         if not self._handles and len(self.copies) > 1:
             for k, copy in enumerate(self.copies):
                 for field in copy.lane.fields:
                     self._handles.append(self._hook(k, field.name))
-        return [{f.name for f in copy.lane.fields} for copy in self.copies] if self._handles else []
+        if self._handles:
+            return [{f.name for f in copy.lane.fields} for copy in self.copies]
+        return []
 
     def _gather(self, bucket: int) -> None:
         self.copies[bucket].gather()
@@ -124,16 +133,17 @@ class GradientRunner:
     def _hook(self, bucket: int, name: str) -> RemovableHandle:
         def arrived(_: Tensor) -> None:
             if self._missing is not None:
-                self._arrived(bucket, name)
+                self._on_gradient(bucket, name)
             elif self._collecting is not None and name in self._collecting[bucket]:
                 self._collecting[bucket].remove(name)
-                if not self._collecting[bucket]:  # nothing is sent, so that the buffer holds this rank's own gradients
+                # Nothing is sent, so that the buffer holds this rank's own gradients.
+                if not self._collecting[bucket]:
                     self.copies[bucket].gather()
                     self.copies[bucket].adopt()
 
         return self.parameters[name].register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
 
-    def _arrived(self, bucket: int, name: str) -> None:
+    def _on_gradient(self, bucket: int, name: str) -> None:
         assert self._missing is not None
         if bucket in self.order[: self._sent]:
             raise RuntimeError(
@@ -149,15 +159,20 @@ class GradientRunner:
         k = self.order[self._sent]
         self._sent += 1
         live = self.copies[k].lane.live
-        with torch.no_grad(), full_precision(live.device):  # called from a hook, outside Engine.run
+        # A hook of backward calls this outside Engine.run, which otherwise sets both contexts.
+        with torch.no_grad(), full_precision(live.device):
             self._gather(k)
             if self.guarded and self.watching:
                 bad = silence_bucket(live)
-                self.nonfinite = bad if self.nonfinite is FINITE else bad | self.nonfinite.to(live.device)
+                if self.nonfinite is FINITE:
+                    self.nonfinite = bad
+                else:
+                    self.nonfinite = bad | self.nonfinite.to(live.device)
                 if self.undo:
                     self.runner.lanes[k].channel.keep()
-            if self._has_news is not None and self._sent == len(self.order):
-                self.alarm.write(live, self._has_news())
+            is_last = self._sent == len(self.order)
+            if is_last and self._flags_changed is not None:
+                self.alarm.write(live, raised=self._flags_changed())
             self.runner.lanes[k].send(self.step, self.runner.rounds)
 
     def send_rest(self) -> None:
@@ -169,7 +184,8 @@ class GradientRunner:
             self._send_next()
             self._adopt()
         self._missing = self._collecting = None
-        self._has_news = None  # a step that is not watched does not look for the alarm
+        # A step that is not watched does not look for the alarm.
+        self._flags_changed = None
 
     def wait_pending(self) -> Comm[None]:
         """Wait for all buckets."""
@@ -178,7 +194,7 @@ class GradientRunner:
     @property
     def present(self) -> list[bool]:
         """Which parameters have a gradient on this rank, bucket by bucket."""
-        return [there for copy in self.copies for there in copy.present]
+        return [has_gradient for copy in self.copies for has_gradient in copy.present]
 
     def apply(self, used: Sequence[bool] | None = None) -> Comm[None]:
         """Apply all buckets and hand the gradients back.
@@ -188,10 +204,12 @@ class GradientRunner:
         """
         step = self.step
         self.runner.rounds += 1
-        ends = list(accumulate((len(copy.parameters) for copy in self.copies), initial=0))
         for k in self.order:
             yield from self.runner.lanes[k].apply(step)
-            self.copies[k].scatter(None if used is None else used[ends[k] : ends[k + 1]])
+            if used is None:
+                self.copies[k].scatter()
+            else:
+                self.copies[k].scatter(used[self._starts[k] : self._starts[k + 1]])
 
     def abandon(self) -> None:
         """Drop this round, once its results are complete: memories are as before it."""

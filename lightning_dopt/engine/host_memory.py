@@ -22,7 +22,8 @@ def _available_and_total() -> tuple[int, int] | None:
     except (OSError, KeyError):
         return None
     for limit in _LIMITS:
-        with suppress(OSError, ValueError):  # no such file, or "max"
+        # The file may be missing, or say "max".
+        with suppress(OSError, ValueError):
             total = min(total, int(limit.read_text()) + sizes["SwapTotal:"])
     return min(available, total), total
 
@@ -35,6 +36,7 @@ def lack_on_host(nbytes: int, ranks: int = 1) -> str:
     available, total = found
     if nbytes > available:
         return f"needs {as_bytes(nbytes)} of host memory, and {as_bytes(available)} are available"
-    if ranks * nbytes > total:  # not what is available: other ranks may have taken their part already
+    # Compare with the total, since other ranks may have taken their part already.
+    if ranks * nbytes > total:
         return f"needs {as_bytes(ranks * nbytes)} of host memory for {ranks} ranks, and there are {as_bytes(total)}"
     return ""

@@ -40,16 +40,17 @@ class InnerOptimizers:
         self._optimizers = list(optimizers)
         self._names = {id(p): name for name, p in parameters.items()}
         # Indices of groups, not the groups themselves: restoring an optimizer replaces them.
-        self._places = {
-            self._names[id(p)]: (optimizer, k)
-            for optimizer in optimizers
-            for k, group in enumerate(optimizer.param_groups)
-            for p in group["params"]
-            if id(p) in self._names
-        }
+        self._places: dict[str, tuple[Optimizer, int]] = {}
+        for optimizer in optimizers:
+            for k, group in enumerate(optimizer.param_groups):
+                for name in self._names_in(group):
+                    self._places[name] = (optimizer, k)
         self._corrections: Sequence[BoundCorrection] = ()
         self._hidden: list[tuple[Mapping[str, Any], list[Tensor], list[Tensor]]] = []
         self._handles: list[RemovableHandle] = []
+
+    def _names_in(self, group: Mapping[str, Any]) -> list[str]:
+        return [self._names[id(p)] for p in group["params"] if id(p) in self._names]
 
     def of(self, name: str) -> tuple[Optimizer, Mapping[str, Any]]:
         """The optimizer of a parameter, and the group with its options.
@@ -65,17 +66,19 @@ class InnerOptimizers:
         return optimizer, optimizer.param_groups[k]
 
     def without_rate(self) -> set[str]:
-        """The names of the parameters with a learning rate of zero. Rates on an accelerator are not waited for, and not zero."""
-        groups = [
-            group for optimizer in self._optimizers for group in optimizer.param_groups if _is_zero(group.get("lr"))
-        ]
-        return {self._names[id(p)] for group in groups for p in group["params"] if id(p) in self._names}
+        """Return the names of the parameters with a learning rate of zero."""
+        names: set[str] = set()
+        for optimizer in self._optimizers:
+            for group in optimizer.param_groups:
+                if _is_zero(group.get("lr")):
+                    names.update(self._names_in(group))
+        return names
 
     def follow(self, corrections: Sequence[BoundCorrection]) -> None:
         """From now on, step the parameters in :attr:`BoundCorrection.directions` by ``x <- (1 - lr weight_decay) x - lr d``.
 
-        ``d`` is the gradient that the optimizer finds. It does not see it: for its own rule these parameters have no gradient.
-        Hooks of the user do, before and after the step.
+        ``d`` is stored in ``grad``. It is hidden during the optimizer's step, so the optimizer skips these parameters.
+        The user's hooks see it before and after the step.
 
         Raises:
             ValueError: there are no optimizers.
@@ -112,13 +115,15 @@ class InnerOptimizers:
             if chosen:
                 self._hidden.append((group, chosen, [p.grad for p in chosen]))
             for p in chosen:
-                p.grad = None  # optimizers skip a parameter without a gradient
+                # Optimizers skip a parameter without a gradient.
+                p.grad = None
 
     @torch.no_grad()
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Take the steps, and show the directions again."""
         for group, parameters, directions in self._hidden:
-            lr, decay = float(group["lr"]), group.get("weight_decay", 0.0)
+            lr = float(group["lr"])
+            decay = group.get("weight_decay", 0.0)
             if decay:
                 torch._foreach_mul_(parameters, 1.0 - lr * decay)
             torch._foreach_add_(parameters, directions, alpha=lr if group.get("maximize") else -lr)
@@ -134,7 +139,10 @@ class InnerOptimizers:
 
 
 def _is_zero(rate: Tensor | float | None) -> bool:
-    return (not isinstance(rate, Tensor) or rate.is_cpu) and bool(rate == 0)
+    # Reading a learning rate on an accelerator would wait for it, so such a rate counts as not zero.
+    if isinstance(rate, Tensor) and not rate.is_cpu:
+        return False
+    return bool(rate == 0)
 
 
 def state_tensor(optimizer: Optimizer, parameters: Mapping[str, Tensor], name: str, key: str) -> Tensor:

@@ -53,9 +53,12 @@ class LaneRunner:
         storage: Storage = Storage(),  # noqa: B008
         site: World | None = None,
     ) -> None:
-        self.sync, self.lane, self.channel, self.offload = sync, lane, channel, storage.offload
+        self.sync = sync
+        self.lane = lane
+        self.channel = channel
+        self.offload = storage.offload
         self.storage = storage
-        channel.stow(storage)
+        channel.set_storage(storage)
         self.corrections = [c for c in corrections if sync.what.slot in c.slots]
         self.lr = lr if sync.codec.lr_inside else None
         self.anchor: Tensor | None = None
@@ -66,134 +69,175 @@ class LaneRunner:
         self.holds = False
         """Whether the weights were overwritten, so that no change is sent and no result merged until all ranks start again."""
         self.last_step = 0
-        self._lent = False  # whether the live tensors hold a message instead of weights
-        self._at_rest = sync.apply == Blocking() or sync.apply == Blocking(order="cta")
-        self.pull = sync.outer.pull if sync.outer is not None and sync.signal == "value" else 1.0
+        self._live_is_message = False
+        """Whether the live tensors contain a message at the moment, and not weights."""
+        self._blocking = sync.apply in (Blocking(), Blocking(order="cta"))
+        """Whether the result replaces the live tensors before training uses them again."""
+        self.pull = 1.0
+        if sync.outer is not None and sync.signal == "value":
+            self.pull = sync.outer.pull
         if sync.signal == "delta" or sync.outer is not None:
-            kept = storage.kept(lane.live.detach()) if lane.live.dtype == lane.message_dtype else None
-            if kept is None or kept.device == lane.live.device:
-                kept = storage.kept(lane.live.detach().to(lane.message_dtype, copy=True))
-            self.anchor = kept
+            self.anchor = _new_anchor(lane, storage)
         if sync.outer is not None:
             assert self.anchor is not None
             self.outer = OuterStep(sync.outer, lane, self.anchor, storage, site, channel.label)
 
     def move(self, storage: Storage) -> None:
         """Move offloaded state to another storage of the same type. No message may be travelling."""
-        self.storage, self.offload = storage, storage.offload
+        self.storage = storage
+        self.offload = storage.offload
         self.channel.state.move(storage)
         if self.anchor is None:
             return
         self.anchor = storage.placed(self.anchor, self.lane.live.device)
-        if (old := self.outer) is not None:
+        old = self.outer
+        if old is not None:
             self.outer = OuterStep(old.outer, self.lane, self.anchor, storage, old.site, old.label)
             self.outer.load_state_dict(old.optimizer.state_dict())
 
     def replace_sync(self, sync: Sync, channel: Channel) -> None:
         """Continue with another schedule, delay or compressor. Nothing may be in flight."""
         self.channel.join()
-        channel.state.memory, channel.state.works_in = self.channel.state.memory, self.channel.state.works_in
-        self.sync, self.channel = sync, channel
+        channel.state.memory = self.channel.state.memory
+        channel.state.working_dtypes = self.channel.state.working_dtypes
+        self.sync = sync
+        self.channel = channel
 
     @property
     def optimizer(self) -> torch.optim.Optimizer | None:
         """The outer optimizer, if the sync has one."""
-        return None if self.outer is None else self.outer.optimizer
+        if self.outer is None:
+            return None
+        return self.outer.optimizer
 
     @property
     def copies_live(self) -> bool:
         """Whether the live tensors are needed as they were when a message was sent."""
-        return self.sync.apply.merge.needs_sent or any(correction.reads_sent for correction in self.corrections)
+        if self.sync.apply.merge.needs_sent:
+            return True
+        return bool(self.corrections) and any(correction.reads_sent for correction in self.corrections)
 
     @property
     def owns_results(self) -> bool:
-        """Whether a result may be overwritten; that of a custom component may be its state."""
-        plain = is_plain(self.sync.combine) if self.channel.memory is None else self.channel.overwrites
-        return plain and not self.corrections
+        """Whether a result may be overwritten. A custom component may return a tensor of its own state."""
+        if self.corrections:
+            return False
+        if self.channel.memory is None:
+            return is_plain(self.sync.combine)
+        return self.channel.overwrites
 
     @property
     def in_place(self) -> bool:
-        """Whether the message may be formed in the live buffer: it does not change meanwhile, and its old value is not needed.
+        """Whether an exact message is formed in the live buffer, which training does not touch during the round.
 
         If a round of changes fails, :meth:`recover` returns to the anchor.
         """
-        sync, world = self.sync, self.channel.world
-        same_dtype = self.lane.live.dtype == self.lane.message_dtype
-        plain = sync.codec.exact and sync.combine.in_place and self._at_rest and same_dtype and not self.corrections
-        if self.channel.checksum and self.channel.sums:  # a sum that is refused must not have replaced it
+        sync = self.sync
+        if self.corrections or not self._blocking or self.lane.live.dtype != self.lane.message_dtype:
+            return False
+        if not (sync.codec.exact and sync.combine.in_place):
+            return False
+        # A sum that fails its check must not have replaced the live tensors.
+        if self.channel.checksum and self.channel.sums:
             return False
         if sync.signal == "delta":
-            return plain and not (world.continues or world.leave_out is not None)
-        return plain and self.anchor is None
+            return not self._may_miss_round
+        return self.anchor is None
 
     @property
-    def lends(self) -> bool:
-        """Whether the live buffer holds the message during a round. A lossy result may replace gradients and changes, too."""
-        sync, channel, world = self.sync, self.channel, self.channel.world
+    def uses_live_buffer(self) -> bool:
+        """Whether the message is formed in the live buffer. Beyond :attr:`in_place`, that covers lossy gradients and changes."""
         if self.in_place:
             return True
-        same_dtype = self.lane.live.dtype == self.lane.message_dtype
-        if not (channel.overwrites and self._at_rest and same_dtype) or self.copies_live or channel.checksum:
+        if not self._blocking or self.lane.live.dtype != self.lane.message_dtype:
             return False
-        if sync.signal == "delta":
-            return not (self.corrections or world.continues or world.leave_out is not None)
-        return sync.what.slot == "gradients" and self.anchor is None
+        if not self.channel.overwrites or self.copies_live or self.channel.checksum:
+            return False
+        if self.sync.signal == "delta":
+            return not (self.corrections or self._may_miss_round)
+        return self.sync.what.slot == "gradients" and self.anchor is None
 
-    def _message(self, buffers: list[Tensor]) -> Tensor:
-        """Return the message: the live tensor, or its change since the anchor."""
+    @property
+    def _may_miss_round(self) -> bool:
+        """Whether training continues after a round that has failed, or has ended without this rank."""
+        world = self.channel.world
+        return world.continues or world.leave_out is not None
+
+    # ------------------------------------------------------------------ send
+
+    def send(self, step: int, round_: int) -> None:
+        """Form the message, encode it, and start the transfer."""
+        channel = self.channel
+        buffers: list[Tensor] = []
+        message = self._form_message(buffers)
+        if self.sync.shapes_changes:
+            self._shape(message)
+        if channel.world.leave_out is not None and self.sync.signal == "delta":
+            self._add_late(message)
+        sent = None
+        if self.copies_live:
+            sent = self._copy_live(buffers)
+
+        need_own = self.sync.apply.needs_own
+        for correction in self.corrections:
+            self._publish(correction, message, round_)
+            if correction.needs_own:
+                need_own = True
+        if self.lr is not None:
+            # This codec's memory is in units of steps. _correct_result divides by the rates again.
+            self._scale(message, [self.lr(field.name) for field in self.lane.fields])
+        if channel.checksum:
+            # Encoding changes the memory, which has to be undone if a message arrives damaged.
+            channel.keep()
+
+        flight = channel.launch(message, step, round_, need_own)
+        flight.sent = sent
+        flight.buffers += buffers
+        self.flights.append(flight)
+
+    def _form_message(self, buffers: list[Tensor]) -> Tensor:
+        """Return the live tensor, or its change since the anchor. Memory taken from the pool is appended to ``buffers``."""
         live = self.lane.live
-        self._lent = self.lends and not self.holds
-        message = live if self._lent else self.channel.buffers.take(buffers)
+        self._live_is_message = self.uses_live_buffer and not self.holds
+        message = live if self._live_is_message else self.channel.buffers.take(buffers)
         if self.sync.signal == "value":
             if message is not live:
                 message.copy_(live)
             if self.pull != 1.0 and self.anchor is not None:
-                message.add_(self._reference(self.anchor), alpha=self.pull - 1.0)
+                message.add_(self._on_device(self.anchor), alpha=self.pull - 1.0)
             return message
         if self.holds:
             return message.zero_()
         assert self.anchor is not None
         if self.anchor.device == live.device:
             return torch.sub(self.anchor, live, out=message)
+        # An offloaded anchor passes through the device in parts, so that it never needs room there as a whole.
         for part, anchor, weights in parts(message, self.anchor, live):
             torch.sub(anchor.to(live.device, non_blocking=True), weights, out=part)
         return message
 
-    def send(self, step: int, round_: int) -> None:
-        """The send half: form the message, encode it, start the transfer."""
-        live, channel = self.lane.live, self.channel
-        buffers: list[Tensor] = []
-        message, sent = self._message(buffers), None
-        if self.sync.shapes_changes:
-            self._shape(message)
-        if channel.world.leave_out is not None and self.sync.signal == "delta":
-            self._add_late(message)
-        if self.copies_live and self.offload and self._merges_in_parts and not live.is_cpu:
-            sent = self.storage.kept(live)
-        elif self.copies_live:
-            same = live.dtype == self.lane.message_dtype
-            sent = channel.buffers.take(buffers).copy_(live) if same else live.clone()
-        topology, world = self.sync.topology, channel.world
-        for correction in self.corrections:
-            contributes, share = (
-                topology.contributes(world.size, world.rank, round_),
-                topology.share(world.size, round_),
-            )
-            if correction.looks_ahead:
-                correction.contributes_next = topology.contributes(world.size, world.rank, round_ + 1)
-            correction.on_round(self.sync.what.slot, self.lane, contributes, share)
-            correction.publish(self.sync.what.slot, self.lane, message)
-            if correction.phase is not None:
-                channel.phase = correction.phase
-        if self.lr is not None:
-            self._scale(message, [self.lr(field.name) for field in self.lane.fields])
-        if channel.checksum:
-            channel.keep()
-        need_own = self.sync.apply.needs_own or any(correction.needs_own for correction in self.corrections)
-        flight = channel.launch(message, step, round_, need_own)
-        flight.sent = sent
-        flight.buffers += buffers
-        self.flights.append(flight)
+    def _copy_live(self, buffers: list[Tensor]) -> Tensor:
+        """Return a copy of the live tensors as they are at the send."""
+        live = self.lane.live
+        if self.offload and self._merges_in_parts and not live.is_cpu:
+            return self.storage.kept(live)
+        # The pool has only tensors with the dtype of messages.
+        if live.dtype == self.lane.message_dtype:
+            return self.channel.buffers.take(buffers).copy_(live)
+        return live.clone()
+
+    def _publish(self, correction: BoundCorrection, message: Tensor, round_: int) -> None:
+        """Tell a correction about the round, and let it change the message."""
+        topology = self.sync.topology
+        world = self.channel.world
+        contributes = topology.contributes(world.size, world.rank, round_)
+        share = topology.share(world.size, round_)
+        if correction.looks_ahead:
+            correction.contributes_next = topology.contributes(world.size, world.rank, round_ + 1)
+        correction.on_round(self.sync.what.slot, self.lane, contributes, share)
+        correction.publish(self.sync.what.slot, self.lane, message)
+        if correction.phase is not None:
+            self.channel.phase = correction.phase
 
     def _shape(self, message: Tensor) -> None:
         """Shape the changes in a message. Ranks of a site that have equal changes divide the tensors among them."""
@@ -222,28 +266,38 @@ class LaneRunner:
         """Add the change that was kept to a message, or keep both if the round has ended without this rank."""
         if self.late is not None:
             message.add_(self.late)
-        self.late = None if self.channel.world.contributes else message.clone()
+        if self.channel.world.contributes:
+            self.late = None
+        else:
+            self.late = message.clone()
+
+    # ------------------------------------------------------------------ apply
 
     def apply(self, step: int) -> Comm[None]:
-        """The apply half: wait, move the reference, merge into the live tensor."""
-        if self.sync.apply.at_next_send:
-            flight, result = self.flights[-1], (yield from self._corrected())
+        """Wait for the oldest message, step the anchor with its result, and merge that into the live tensors."""
+        at_next_send = self.sync.apply.at_next_send
+        if at_next_send:
+            flight = self.flights[-1]
+            result = yield from self._estimate_mean()
         else:
             flight = self.flights.pop(0)
             result = yield from flight.finish()
-            self._prepare(result, flight)
-        new = yield from self._move_reference(result)
-        merge = self.sync.apply.merge
-        keep = flight.sent is not None and merge.needs_sent and bool(self.corrections)  # they read it, too
-        if not self.holds and self._merges_in_parts:
-            self._merge_in_parts(new, flight.sent)
-        elif not self.holds:
-            merge(self.lane.live, new, flight.sent.clone() if keep and flight.sent is not None else flight.sent)
+            self._correct_result(result, flight)
+
+        new = result
+        if self.anchor is not None:
+            new = yield from self._step_anchor(self.anchor, result)
+        if not self.holds:
+            self._merge(new, flight.sent)
         for correction in self.corrections:
-            sent = new if flight.sent is None else flight.sent  # there is none if no correction reads it
+            # There is no copy from the send if no correction reads it.
+            sent = new if flight.sent is None else flight.sent
             correction.on_applied(self.sync.what.slot, self.lane, sent, new, step - self.last_step)
-        self.last_step, self._lent = step, False
-        if not self.sync.apply.at_next_send:  # else it is still in flight
+
+        self.last_step = step
+        self._live_is_message = False
+        # With at_next_send, `flight` is the newest message, which still uses its buffers.
+        if not at_next_send:
             self.channel.buffers.give_back(flight)
 
     @property
@@ -252,12 +306,21 @@ class LaneRunner:
         needs_copy = self.offload or self.lane.live.dtype != self.lane.message_dtype
         return needs_copy and self.sync.apply.merge.elementwise and self.copies_live and not self.corrections
 
-    def _merge_in_parts(self, new: Tensor, sent: Tensor | None) -> None:
-        assert sent is not None
-        for live, result, before in parts(self.lane.live, new, sent):
-            self.sync.apply.merge(live, result, before.to(live.device, non_blocking=True))
+    def _merge(self, new: Tensor, sent: Tensor | None) -> None:
+        """Merge the new values into the live tensors; ``sent`` is their copy from the send."""
+        merge = self.sync.apply.merge
+        if sent is None:
+            merge(self.lane.live, new, None)
+        elif self._merges_in_parts:
+            for live_part, new_part, sent_part in parts(self.lane.live, new, sent):
+                merge(live_part, new_part, sent_part.to(live_part.device, non_blocking=True))
+        elif merge.needs_sent and self.corrections:
+            # The merge may overwrite `sent`, and the corrections read it afterwards.
+            merge(self.lane.live, new, sent.clone())
+        else:
+            merge(self.lane.live, new, sent)
 
-    def _prepare(self, result: Tensor, flight: Flight) -> None:
+    def _correct_result(self, result: Tensor, flight: Flight) -> None:
         """Let corrections change a result, and turn steps into gradients again."""
         for correction in self.corrections:
             if correction.needs_own:
@@ -274,71 +337,95 @@ class LaneRunner:
         for view, factor in zip(self.lane.views(flat), factors, strict=True):
             view.mul_(factor)
 
-    def _corrected(self) -> Comm[Tensor]:
-        """The in-flight share of the own new message, plus the result of the round before without the share used then."""
+    def _estimate_mean(self) -> Comm[Tensor]:
+        """Return what ``OneRound`` applies while the newest message is still in flight.
+
+        That is ``previous result - share * previous own message + share * newest own message``.
+        """
         share = self.sync.apply.share(self.channel.world.size)
-        fresh = self.flights[-1]
+        newest = self.flights[-1]
         if share:
-            self.channel.join()  # its own part is looked at before it has arrived
+            # The side stream computes `newest.own`, which is read below without finishing that flight.
+            self.channel.join()
         if len(self.flights) == 2:
             old = self.flights.pop(0)
             result = yield from old.finish()
-            result = result if self.owns_results else result.clone()
+            if not self.owns_results:
+                result = result.clone()
             if share:
                 assert old.own is not None
                 result.sub_(old.own, alpha=share)
         else:
             result = torch.zeros(self.lane.numel, dtype=self.lane.message_dtype, device=self.lane.live.device)
         if share:
-            assert fresh.own is not None
-            result.add_(fresh.own, alpha=share)
+            assert newest.own is not None
+            result.add_(newest.own, alpha=share)
         return result
 
-    def _reference(self, anchor: Tensor) -> Tensor:
+    def _on_device(self, anchor: Tensor) -> Tensor:
         """Return the anchor on the device of the live tensors."""
-        return anchor.to(self.lane.live.device, non_blocking=True) if self.offload else anchor
+        if self.offload:
+            return anchor.to(self.lane.live.device, non_blocking=True)
+        return anchor
 
-    def _move_reference(self, result: Tensor) -> Comm[Tensor]:
-        """Return the new reference where the live tensors are; ``result`` may be overwritten."""
-        anchor = self.anchor
-        if anchor is None:
+    def _step_anchor(self, anchor: Tensor, result: Tensor) -> Comm[Tensor]:
+        """Take the outer step, and return the new anchor on the device of the live tensors. It may overwrite ``result``."""
+        outer = self.outer
+        is_offloaded = anchor.device != result.device
+        can_step_on_device = is_offloaded and self.sync.signal == "delta" and self.owns_results
+        if can_step_on_device and outer is not None and outer.streams:
+            outer.outer.begin_step(outer.optimizer, self._replicas)
+            outer.step_in_parts(result)
             return result
-        is_away = anchor.device != result.device and self.sync.signal == "delta"
-        if is_away and self.outer is not None and self.outer.streams and self.owns_results:
-            self.outer.outer.begin_step(self.outer.optimizer, self._replicas)
-            self.outer.step_in_parts(result)
-            return result
-        direction = result.to(anchor.device)
-        if self.sync.signal != "delta":
-            if direction is result and not self.owns_results:
-                direction = direction.clone()
-            for part, reference in parts(direction, anchor):
-                torch.sub(reference if self.pull == 1.0 else self.pull * reference, part, out=part)
-        if self.outer is None:
+
+        direction = self._pseudo_gradient(anchor, result)
+        if outer is None:
             anchor.sub_(direction)
         else:
-            self.outer.outer.begin_step(self.outer.optimizer, self._replicas)
-            yield from self.outer.step(direction, spare=direction is not result or self.owns_results)
-        if anchor.device == result.device:
+            outer.outer.begin_step(outer.optimizer, self._replicas)
+            yield from outer.step(direction, spare=direction is not result or self.owns_results)
+
+        if not is_offloaded:
             return anchor
-        return result.copy_(anchor, non_blocking=True) if self.owns_results else self._reference(anchor)
+        if self.owns_results:
+            return result.copy_(anchor, non_blocking=True)
+        return self._on_device(anchor)
+
+    def _pseudo_gradient(self, anchor: Tensor, result: Tensor) -> Tensor:
+        """Return the gradient of the outer step, on the anchor's device: the mean change, or ``pull * anchor - result``."""
+        direction = result.to(anchor.device)
+        if self.sync.signal == "delta":
+            return direction
+        if direction is result and not self.owns_results:
+            direction = direction.clone()
+        for part, anchor_part in parts(direction, anchor):
+            if self.pull == 1.0:
+                torch.sub(anchor_part, part, out=part)
+            else:
+                torch.sub(self.pull * anchor_part, part, out=part)
+        return direction
 
     def drain(self) -> Comm[None]:
-        """After the last step: apply what is still in flight; local progress made since then is kept on top."""
+        """After the last step, apply all messages in flight. The progress since their send is kept."""
         while self.flights:
-            if not self.sync.apply.at_next_send:
+            if self.sync.apply.at_next_send:
+                yield from self._apply_remainder(self.flights.pop(0))
+            else:
                 yield from self.apply(self.last_step)
-                continue
-            flight = self.flights.pop(0)
-            result = (yield from flight.finish()).clone()
-            share = self.sync.apply.share(self.channel.world.size)
-            if share:
-                assert flight.own is not None
-                result.sub_(flight.own, alpha=share)
-            assert self.anchor is not None
-            before = self._reference(self.anchor).clone()
-            moved = (yield from self._move_reference(result)) - before
-            self.lane.live.add_(moved.to(self.lane.live.dtype))
+
+    def _apply_remainder(self, flight: Flight) -> Comm[None]:
+        """Apply the last result of ``OneRound``, without the share of the own message that was applied at its send."""
+        assert self.anchor is not None
+        result = (yield from flight.finish()).clone()
+        share = self.sync.apply.share(self.channel.world.size)
+        if share:
+            assert flight.own is not None
+            result.sub_(flight.own, alpha=share)
+        before = self._on_device(self.anchor).clone()
+        change = (yield from self._step_anchor(self.anchor, result)) - before
+        self.lane.live.add_(change.to(self.lane.live.dtype))
+
+    # ------------------------------------------------------------------ messages in flight
 
     def due(self, step: int) -> bool:
         """Whether the oldest message in flight must be applied at ``step``, apart from any new send."""
@@ -347,24 +434,29 @@ class LaneRunner:
         return bool(self.flights) and step >= self.flights[0].step + self.sync.apply.delay
 
     def _hops_by(self, flight: Flight, step: int) -> int:
-        """How many waits of a message are to be over at ``step``: those for slow links are spread evenly over its time.
+        """Return how many hops of a message must be complete at ``step``. Slow hops are spread evenly over the delay.
 
-        The steps are known from the plan alone, so that all ranks start all messages in the same order.
+        The steps follow from the plan alone, so all ranks start all transfers in the same order.
         """
-        apply = self.sync.apply
-        span = (self.sync.when.period or 0) if apply.at_next_send else apply.delay
-        fast = self.channel.fast_hops
-        slow = flight.hops - 2 * fast
-        return fast + min(slow - 1, (step - flight.step) * slow // span) if span else 0
+        delay = self.sync.apply.delay
+        if self.sync.apply.at_next_send:
+            delay = self.sync.when.period or 0
+        if delay == 0:
+            return 0
+        fast_hops = self.channel.fast_hops
+        slow_hops = flight.hops - 2 * fast_hops
+        slow_hops_due = (step - flight.step) * slow_hops // delay
+        # The last slow hop is left to the apply.
+        return fast_hops + min(slow_hops_due, slow_hops - 1)
 
     def hop_due(self, step: int) -> bool:
-        """Whether a message in flight has more than one wait, and one before its last belongs to ``step``."""
-        return any(flight.done < self._hops_by(flight, step) for flight in self.flights if not flight.landed)
+        """Return whether :meth:`advance` waits for a hop at ``step``."""
+        return any(flight.done < self._hops_by(flight, step) for flight in self.flights if not flight.is_complete)
 
     def advance(self, step: int) -> Comm[None]:
-        """Send what follows from messages that should have arrived by now, so that it travels while training continues."""
+        """Wait for the hops that are due, and start the next ones, so that they travel while training continues."""
         for flight in self.flights:
-            while not flight.landed and flight.done < self._hops_by(flight, step):
+            while not flight.is_complete and flight.done < self._hops_by(flight, step):
                 yield from flight.advance()
 
     def wait_pending(self) -> Comm[None]:
@@ -373,10 +465,10 @@ class LaneRunner:
             yield from flight.finish()
 
     def recover(self) -> None:
-        """After communication has failed: return to the last agreement, if the live tensors hold a message."""
-        if self._lent and self.anchor is not None:
+        """After a failed round, restore the weights from the anchor if the message has overwritten them."""
+        if self._live_is_message and self.anchor is not None:
             self.lane.live.copy_(self.anchor)
-        self._lent = False
+        self._live_is_message = False
 
     def abandon(self) -> None:
         """Drop results that are complete and not applied; the codec's memory is as before their messages were sent."""
@@ -388,12 +480,16 @@ class LaneRunner:
         self.channel.undo()
 
     @property
-    def coming(self) -> list[Flight]:
+    def awaited(self) -> list[Flight]:
         """The messages that the next :meth:`apply` waits for."""
-        return self.flights[:1] if not self.sync.apply.at_next_send or len(self.flights) == 2 else []
+        if self.sync.apply.at_next_send and len(self.flights) != 2:
+            return []
+        return self.flights[:1]
+
+    # ------------------------------------------------------------------ state
 
     def renew(self) -> None:
-        """Reset anchor, outer optimizer and memories to what the lane holds now; all ranks do so at once."""
+        """Take the live tensors as the anchor, and reset the outer optimizer and the memories. All ranks do so together."""
         self.channel.join()
         self.channel.state.reset()
         self.late = None
@@ -407,15 +503,19 @@ class LaneRunner:
 
         Gradients sent during a backward pass before its optimizer step are no part of it: that step is taken again.
         """
-        return {
+        state: dict[str, Any] = {
             "anchor": self.anchor,
-            "optimizer": self.optimizer.state_dict() if self.optimizer is not None else None,
+            "optimizer": None,
             "channel": self.channel.tensors(),
-            "flights": [f.state_dict() for f in self.flights if f.landed],
+            "flights": [flight.state_dict() for flight in self.flights if flight.is_complete],
             "last_step": self.last_step,
             "late": self.late,
-            **({"holds": True} if self.holds else {}),
         }
+        if self.optimizer is not None:
+            state["optimizer"] = self.optimizer.state_dict()
+        if self.holds:
+            state["holds"] = True
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from saved state."""
@@ -427,5 +527,17 @@ class LaneRunner:
         self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])
         self.holds = bool(state.get("holds"))
-        late = state.get("late")
-        self.late = None if late is None else late.to(self.lane.live.device, copy=True)
+        self.late = state.get("late")
+        if self.late is not None:
+            self.late = self.late.to(self.lane.live.device, copy=True)
+
+
+def _new_anchor(lane: Lane, storage: Storage) -> Tensor:
+    """Return a copy of a lane in the dtype of its messages, in the place that ``storage`` chooses."""
+    live = lane.live.detach()
+    if live.dtype == lane.message_dtype:
+        # Offloading makes a copy by itself, so the device needs no room for one.
+        offloaded = storage.kept(live)
+        if offloaded.device != live.device:
+            return offloaded
+    return storage.kept(live.to(lane.message_dtype, copy=True))

@@ -25,7 +25,8 @@ class LateGradients:
     """
 
     def __init__(self, parameters: Mapping[str, Tensor], world: World) -> None:
-        self.parameters, self.world = parameters, world
+        self.parameters = parameters
+        self.world = world
         self.kept: dict[str, Tensor] = {}
         """The late gradients, by the name of their parameter."""
 
@@ -38,16 +39,21 @@ class LateGradients:
         """
         for name, late in self.kept.items():
             parameter = self.parameters[name]
-            parameter.grad = late if parameter.grad is None else parameter.grad + late
+            if parameter.grad is None:
+                parameter.grad = late
+            else:
+                parameter.grad = parameter.grad + late
         self.kept = {}
-        functions_of(self.parameters[names[0]].device).synchronize()  # a rank comes when its gradients are complete
+        # A rank must not count as ready while its device still computes the gradients.
+        functions_of(self.parameters[names[0]].device).synchronize()
         yield self.world.begin_round(label)
         if self.world.contributes:
             return
         for name in names:
             grad = self.parameters[name].grad
             if grad is not None:
-                self.kept[name] = grad.clone()  # it may be a view of a bucket, which the round overwrites
+                # It may be a view of a bucket, which the round overwrites.
+                self.kept[name] = grad.clone()
                 self.parameters[name].grad = None
 
 
@@ -75,7 +81,8 @@ def _check_sync(sync: Sync, option: str) -> None:
             f"Sync(topology={sync.topology!r}): neighbors need each other, with {option} use Complete(); for gossip there is "
             "patience without leave_out"
         )
-    if sync.what.slot not in ("gradients", "parameters") or (sync.what.slot == "parameters" and sync.signal != "delta"):
+    sends_changes = sync.what.slot == "parameters" and sync.signal == "delta"
+    if not (sends_changes or sync.what.slot == "gradients"):
         raise RefusalError(
             f"Sync(what={sync.what!r}, signal={sync.signal!r}): only gradients and changes can be added later, with {option} use "
             "signal='delta', as plans.diloco() does"

@@ -16,6 +16,7 @@ _LONGEST = 2**20
 """Elements of a line; longer ones are thinned."""
 
 Sample = Tensor | tuple[bytes, torch.dtype]
+"""The sampled elements. On the host they may be raw bytes with their dtype, which are faster to take and to compare."""
 
 
 class Lines:
@@ -27,34 +28,48 @@ class Lines:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._lines = [line for tensor in tensors for line in _lines(distinct(real(tensor.detach())))]
-        self._lines = self._lines or [real(tensors[0].detach()).new_zeros(1)]  # all shards of this rank are empty
+        if not self._lines:
+            # All shards of this rank are empty.
+            self._lines = [real(tensors[0].detach()).new_zeros(1)]
         first = self._lines[0]
         # Views that torch.cat takes as they are; flattening the others copies them, so it is done in each take.
         self._lines = [line.view(-1) if line.is_contiguous() else line for line in self._lines]
         self._are_vectors = all(line.dim() == 1 and line.device == first.device for line in self._lines)
         self._gather: tuple[Tensor, Tensor] | None = None
         self._host: tuple[np.ndarray, np.ndarray] | None = None
-        if len({(line.untyped_storage().data_ptr(), line.dtype) for line in self._lines}) > 1:
+        storages = {(line.untyped_storage().data_ptr(), line.dtype) for line in self._lines}
+        if len(storages) > 1:
             return
+
+        # All lines are in one flat buffer, so a single gather takes them.
         places = torch.cat([_places(line) for line in self._lines])
         memory = first.as_strided((int(places.max()) + 1,), (1,), 0)
-        self._gather = memory, places.to(first.device)
-        if first.is_cpu:  # each operation of torch would add 1 % to the step of a small model; NumPy has no bfloat16
-            self._host = np.from_dlpack(memory.view(torch.uint8)).view(f"u{memory.itemsize}"), places.numpy()
+        self._gather = (memory, places.to(first.device))
+        if first.is_cpu:
+            # Each operation of torch would add 1 % to the step of a small model. NumPy has no bfloat16, so it gets integers.
+            words = np.from_dlpack(memory.view(torch.uint8)).view(f"u{memory.itemsize}")
+            self._host = (words, places.numpy())
 
     def take(self) -> Sample:
         """Copy the sampled elements; see :func:`values`."""
         if self._host is not None:
-            return self._host[0].take(self._host[1]).tobytes(), self._lines[0].dtype
+            words, indices = self._host
+            return words.take(indices).tobytes(), self._lines[0].dtype
         if self._gather is not None:
-            return self._gather[0].index_select(0, self._gather[1])
+            memory, places = self._gather
+            return memory.index_select(0, places)
+        if self._are_vectors:
+            return torch.cat(self._lines)
         device = self._lines[0].device
-        return torch.cat(self._lines if self._are_vectors else [line.flatten().to(device) for line in self._lines])
+        return torch.cat([line.flatten().to(device) for line in self._lines])
 
 
 def values(sample: Sample) -> Tensor:
     """Return the elements of a sample."""
-    return sample if isinstance(sample, Tensor) else torch.frombuffer(bytearray(sample[0]), dtype=sample[1])
+    if isinstance(sample, Tensor):
+        return sample
+    data, dtype = sample
+    return torch.frombuffer(bytearray(data), dtype=dtype)
 
 
 def known_equal(one: Sample, other: Sample) -> bool:
@@ -65,9 +80,11 @@ def known_equal(one: Sample, other: Sample) -> bool:
 
 
 def _lines(tensor: Tensor) -> list[Tensor]:
-    """Return views of the sample. They cross off the edges, where padding and inputs that are always zero tend to be."""
+    """Return views of the sample. They avoid the edges, where padding and inputs that are always zero tend to be."""
+    if tensor.numel() == 0:
+        return []
     if tensor.numel() <= WHOLE:
-        return [tensor] if tensor.numel() else []
+        return [tensor]
     lines = []
     for axis, length in enumerate(tensor.shape):
         index: list[int | slice] = [size * 3 // 7 for size in tensor.shape]

@@ -1,4 +1,7 @@
-"""Runs the rounds of a plan with ``fit_link``: times each turn, shares the times, and follows the ladder."""
+"""Runs the rounds of a plan with ``fit_link``: times each interval, shares the times, and follows the ladder.
+
+:mod:`lightning_dopt.sync.ladder` defines *interval* and *rung*.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,17 @@ from lightning_dopt.comm.travel import Travel
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.sync.apply import Delay
 from lightning_dopt.sync.ladder import FRAGMENTS, Ladder, Rung, Sample, codec_of
 from lightning_dopt.sync.schedules import Every
 
 LABEL = "fit_link"
 """Name of the shared times in the ledger."""
-_BUFFERS = 4
+_BUFFER_ROUNDS = 4
 """Rounds between two averages of the buffers. Ranks wait for these, and training does not depend on them."""
+_SETTLED_ROUNDS = 4
+"""Rounds after which the user is told that the run stays on the first rung."""
 
 
 class _From(Every):
@@ -28,15 +34,16 @@ class _From(Every):
 
     def __init__(self, n: int, first: int) -> None:
         super().__init__(n)
-        self.first, self.offset = first, first - n
+        self.first = first
+        self.offset = first - n
 
 
 class LinkFitter:
     """Changes the schedule, delay and codec of the runners of parameters, on all ranks at the same step.
 
-    By the end of a turn a rank has applied the fragment that has travelled, and sends the next. Its times of that turn follow the
-    fragment on the link, and are read a turn later, so no rank waits for them. A move takes effect between an apply and
-    the next send, when nothing is in flight.
+    By the end of an interval, a rank has applied the previous fragment and sends the next one. It sends its times of that
+    interval behind the fragment, and reads those of all ranks an interval later, so that it does not wait for them.
+    A new rung takes effect between an apply and the next send, when nothing is in flight.
 
     Args:
         builder: Has made the runners.
@@ -44,20 +51,25 @@ class LinkFitter:
     """
 
     def __init__(self, builder: Builder, masked: Collection[str]) -> None:
-        self.builder, self.world, self.masked = builder, builder.world, masked
-        self.runners = [runner for runner in builder.runners if runner.sync.what.slot == "parameters"]
+        self.builder = builder
+        self.world = builder.world
+        self.masked = masked
+        self.runners = of_parameters(builder.runners)
         self.ladder = Ladder()
         self.news: Rung | None = None
         """A rung that the user has not been told of."""
         self.turns = 0
         """Number of fragments that have been sent."""
         self.next_step = self.ladder.rung.turn
-        """The step that ends the present turn."""
+        """The step that ends the present interval."""
         self._device = builder.flat.lanes[0].live.device
         self._travel = self.world.travel = Travel({runner.label for runner in self.runners})
         self._report: Pending | list[float] | None = None
-        self._mark: float | None = None
-        self._times, self._applying = (0.0, 0.0), 0.0
+        """The maxima of :meth:`_share_times` over all ranks, or the all-reduce that finds them."""
+        self._lap_start: float | None = None
+        self._travel_per_bit = 0.0
+        self._step_seconds = 0.0
+        self._apply_seconds = 0.0
         self._codecs = {4: self.runners[0].sync.codec, 1: codec_of(1)}
         self._rung = self.ladder.rung
         self._set_rung()
@@ -69,54 +81,73 @@ class LinkFitter:
 
     def averages_buffers(self, step: int) -> bool:
         """Whether the buffers are averaged at this step, before its send."""
-        return step == self.next_step and self.turns % (_BUFFERS * FRAGMENTS) == 0
+        return step == self.next_step and self.turns % (_BUFFER_ROUNDS * FRAGMENTS) == 0
 
     def _set_rung(self) -> None:
         """Give the runners the ladder's rung; the next fragment leaves at :attr:`next_step`."""
         rung = self.ladder.rung
         for k, runner in enumerate(self.runners):
             sync = copy.copy(runner.sync)
-            sync.when = _From(FRAGMENTS * rung.turn, self.next_step + (k - self.turns) % FRAGMENTS * rung.turn)
-            sync.apply, sync.codec = Delay(rung.overlap, sync.apply.merge), self._codecs[rung.bits]
+            place_in_queue = (k - self.turns) % FRAGMENTS
+            sync.when = _From(FRAGMENTS * rung.turn, first=self.next_step + place_in_queue * rung.turn)
+            sync.apply = Delay(rung.overlap, sync.apply.merge)
+            sync.codec = self._codecs[rung.bits]
             self.builder.replace_sync(runner, sync)
         self._rung = rung
 
-    def apply(self, step: int) -> Comm[None]:
-        """Apply the fragment that has travelled, if this is its step. That is timed as encoding, also in the middle of a turn."""
-        if step == self.next_step - self._rung.turn + self._rung.overlap:
+    def before_rounds(self, step: int) -> Comm[None]:
+        """Apply the fragment in flight if it is due. At the end of an interval, choose the rung of the next fragment."""
+        sent_at = self.next_step - self._rung.turn
+        if step == sent_at + self._rung.overlap:
+            # Applying is timed separately, since it counts as encoding and not as a part of the steps.
             began = self._busy_seconds()
             for runner in self.runners:
                 yield from runner.apply_due(step)
-            self._applying = self._busy_seconds() - began
+            self._apply_seconds = self._busy_seconds() - began
+        if step == self.next_step:
+            yield from self._choose_rung()
 
-    # ------------------------------------------------------------------ the end of a turn
+    def after_rounds(self, step: int) -> None:
+        """If a fragment was sent at this step, share the times of the last interval and begin the next."""
+        if step != self.next_step:
+            return
+        if not any(lane.flights for runner in self.runners for lane in runner.lanes):
+            # The round was a plain average after overwritten weights. Its time says nothing about a rung.
+            self._travel.take()
+        self.turns += 1
+        self.next_step = step + self._rung.turn
+        self._share_times(encoding=self._lap() + self._apply_seconds)
 
-    def before_send(self) -> Comm[None]:
+    def _choose_rung(self) -> Comm[None]:
         """Move to another rung if the shared times call for it."""
-        computing, rung = max(0.0, self._lap() - self._applying), self._rung
+        rung = self._rung
+        computing = max(0.0, self._lap() - self._apply_seconds)
         yield from self._observe()
-        self._times = (self._travel.take() / rung.bits, computing / rung.turn)
-        if self.turns == 1:  # one round trip, once: on a slow link a second message in four bits would cost far more
-            self._share(0.0)
+        self._travel_per_bit = self._travel.take() / rung.bits
+        self._step_seconds = computing / rung.turn
+        if self.turns == 1:
+            # Wait for the first times at once. On a slow link, a second message in four bits would cost far more.
+            self._share_times(encoding=0.0)
             yield from self._observe()
-            self._times = (0.0, 0.0)
+            # The ladder ignores zeros, so this interval does not count twice.
+            self._travel_per_bit = 0.0
+            self._step_seconds = 0.0
+
         if self.ladder.rung != rung:
             self._set_rung()
             self.news = self._rung
-        elif self.turns == 4 * FRAGMENTS and not self.ladder.index:
+        elif self.turns == _SETTLED_ROUNDS * FRAGMENTS and self.ladder.index == 0:
             self.news = rung
 
-    def after_send(self, step: int) -> None:
-        """Begin the next turn."""
-        if not any(lane.flights for runner in self.runners for lane in runner.lanes):
-            self._travel.take()  # a plain average after written weights says nothing about a rung
-        self.turns, self.next_step = self.turns + 1, step + self._rung.turn
-        self._share(self._lap() + self._applying)
+    # ------------------------------------------------------------------ times
 
     def _lap(self) -> float:
-        """Return the seconds since the last call, without waiting for other ranks; 0 at the first."""
-        before, self._mark = self._mark, self._busy_seconds()
-        return 0.0 if before is None else self._mark - before
+        """Return the busy seconds since the last call, or 0 at the first."""
+        before = self._lap_start
+        self._lap_start = self._busy_seconds()
+        if before is None:
+            return 0.0
+        return self._lap_start - before
 
     def _busy_seconds(self) -> float:
         """Read a clock that stands still while this rank waits for others."""
@@ -124,13 +155,15 @@ class LinkFitter:
         if world.clock is not None:
             return world.clock.now - world.clock.stall_s
         if self._device.type != "cpu":
+            # Work that the device has only queued belongs to the time that ends here.
             functions_of(self._device).current_stream().synchronize()
         return world.now - world.ledger.stall_s
 
-    def _share(self, encoding: float) -> None:
+    def _share_times(self, encoding: float) -> None:
         """Start to find the shortest travel of all ranks, and the longest of their other times."""
-        travel, step = self._times
-        self._report = self._maximum([-travel, step, encoding, float(bool(self.masked))])
+        # A rank's travel includes its wait for later ranks, so the shortest is the link's. Negation makes it a maximum.
+        has_masks = float(bool(self.masked))
+        self._report = self._maximum([-self._travel_per_bit, self._step_seconds, encoding, has_masks])
 
     def _maximum(self, values: list[float]) -> Pending | list[float]:
         return self.world.all_reduce_max(torch.tensor(values, dtype=torch.float32, device=self._device), LABEL)
@@ -142,11 +175,18 @@ class LinkFitter:
             self._report = shared.tolist()
 
     def _observe(self) -> Comm[None]:
+        """Wait for the shared times, and pass them to the ladder."""
         yield from self.wait_pending()
-        report, self._report = self._report, None
-        if isinstance(report, list) and report[0] < 0.0 < report[1]:  # else a rank had no message, or has resumed
+        report = self._report
+        self._report = None
+        if not isinstance(report, list):
+            return
+        negated_travel, step_seconds, encoding, has_masks = report
+        times = Sample(-negated_travel, step_seconds, encoding)
+        # A time is zero if a rank had no message in the interval, or has just resumed.
+        if times.travel > 0.0 and times.step > 0.0:
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
-            self.ladder.observe(Sample(-report[0], report[1], report[2]), hops, keep_zeros=bool(report[3]))
+            self.ladder.observe(times, hops, keep_zeros=bool(has_masks))
 
     def close(self) -> None:
         """Stop timing messages."""
@@ -158,6 +198,7 @@ class LinkFitter:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values (call :meth:`wait_pending` first)."""
+        # take() resets the sum. Put it back, since the run may continue after the checkpoint.
         self._travel.modelled = self._travel.take()
         return {
             "ladder": self.ladder.state_dict(),
@@ -165,7 +206,7 @@ class LinkFitter:
             "next_step": self.next_step,
             "report": self._report if isinstance(self._report, list) else None,
             "travel": self._travel.modelled,
-            "virtual_mark": self._mark if self.world.clock is not None else None,
+            "virtual_mark": self._lap_start if self.world.clock is not None else None,
         }
 
     def restart(self, step: int, index: int) -> None:
@@ -176,10 +217,16 @@ class LinkFitter:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue on the saved rung; call it before the runners are loaded."""
-        self.ladder, self._report = Ladder.from_state_dict(state["ladder"]), state["report"]
-        self.turns, self.next_step = int(state["turns"]), int(state["next_step"])
-        self._mark = None
-        if self.world.clock is not None:  # it continues, too; a real turn that was interrupted gives no sample
-            self._travel.modelled, self._mark = state["travel"], state["virtual_mark"]
+        self.ladder = Ladder.from_state_dict(state["ladder"])
+        self._report = state["report"]
+        self.turns = int(state["turns"])
+        self.next_step = int(state["next_step"])
+        self._lap_start = None
+        # A virtual clock continues where it stopped. In real time, the interrupted interval cannot be measured.
+        if self.world.clock is not None:
+            self._travel.modelled = state["travel"]
+            self._lap_start = state["virtual_mark"]
         self._set_rung()
-        self.news = self._rung if self.ladder.index else None
+        self.news = None
+        if self.ladder.index > 0:
+            self.news = self._rung

@@ -30,18 +30,22 @@ def check_links(plan: Plan, n: int, links: Links) -> None:
 
 
 def _check_sync(sync: Sync, n: int, option: str, links: Links) -> None:
-    topology, codec = sync.topology, sync.codec
+    topology = sync.topology
+    codec = sync.codec
     if sync.when.measured and links.continues:
         raise RefusalError(f"Sync(when={sync.when!r}): needs all ranks to decide, with {option} use Every(...)")
-    if sync.when.at_end and topology.is_mean(n) and codec.exact and sync.signal == "value" and sync.combine.linear:
-        return  # one sum over the ranks that are left
+    is_plain_mean = topology.is_mean(n) and codec.exact and sync.signal == "value" and sync.combine.linear
+    if sync.when.at_end and is_plain_mean:
+        # That is one sum over the ranks that are left.
+        return
     if topology == Complete() or sync.signal == "delta":
         raise RefusalError(
             f"Sync(topology={topology!r}, signal={sync.signal!r}): needs every rank, with {option} use a neighbor topology such "
             "as OnePeerHypercube(), Ring() or RandomPairs()"
         )
     check_symmetric(topology, n, option)
-    if as_compressor(codec)[0].budgeted:
+    compressor, _ = as_compressor(codec)
+    if compressor.budgeted:
         raise RefusalError(
             f"Sync(codec={codec!r}): all ranks add up errors for its choices, with {option} use a fixed codec"
         )

@@ -19,8 +19,10 @@ from lightning_dopt.plan import Plan, Sync
 
 STEPS = 2
 """Steps that are watched; the second sees hooks that were registered after the engine was made."""
-EVERY, RARELY = 8, 64
-"""Later, one step in so many is watched: for hooks on parameters, and by default for masks after backward, which costs more."""
+EVERY = 8
+"""After those, the hooks on parameters are watched in one of this many steps."""
+RARELY = 64
+"""The same for masks after backward, which cost more to find."""
 _NOTICEABLE = 1e-3
 """Elements below this share of the largest may become zero by rounding."""
 
@@ -39,13 +41,16 @@ class MaskedGradients:
     """
 
     def __init__(self, plan: Plan, parameters: Mapping[str, Tensor], size: int) -> None:
-        self.plan, self.parameters, self.size = plan, parameters, size
+        self.plan = plan
+        self.parameters = parameters
+        self.size = size
         lossy = [sync for sync in plan if sync.what.slot in ("parameters", "gradients") and may_spread(sync)]
         self._syncs: dict[str, Sync] = {name: sync for sync in lossy for name in selected(sync, parameters)}
         self.watches = bool(self._syncs)
         self.after_backward_every: int | None = RARELY
         """A multiple of :data:`EVERY`; ``None`` if no code of the user runs between backward and the optimizer's update."""
-        self._step, self._warned = 1, False
+        self._step = 1
+        self._warned = False
         self._spreaders: dict[int, Part | None] = {}
         self._until_step = not plan.corrections and all(sync.what.slot != "gradients" for sync in plan)
         """Whether only the user changes gradients between backward and the end of the step."""
@@ -58,7 +63,9 @@ class MaskedGradients:
     @property
     def nbytes(self) -> int:
         """Bytes of the notes between backward and the end of one of the first steps, with the scratch to take them."""
-        watched = [self.parameters[name] for name in self._syncs] if self._until_step else []
+        if not self._until_step:
+            return 0
+        watched = [self.parameters[name] for name in self._syncs]
         return sum(p.numel() for p in watched) + max((p.nbytes for p in watched), default=0)
 
     def stepped(self) -> None:
@@ -68,26 +75,33 @@ class MaskedGradients:
             ValueError: a gradient was masked, and the plan does not keep zeros.
         """
         self._step += 1
-        if not self._undo and self._step > STEPS and self._step % EVERY:
+        watches_next = self._step <= STEPS or self._step % EVERY == 0
+        if not (self._undo or watches_next):
             return
         for name, before in self._after_backward.items():
             gradient = self.parameters[name].grad
             if gradient is not None and gradient.layout == torch.strided:
-                self._compare(name, before & gradient.any(), gradient)  # a gradient of zeros may be zero_grad's
+                # A gradient of only zeros is no mask: zero_grad may have cleared it.
+                self._compare(name, before & gradient.any(), gradient)
         self.close()
-        if self._step <= STEPS or self._step % EVERY == 0:
+        if watches_next:
             self._watch()
 
     def close(self) -> None:
         """Leave the parameters' hooks as the user set them."""
         for undo in self._undo:
             undo()
-        self._undo, self._after_backward = [], {}
+        self._undo = []
+        self._after_backward = {}
 
     def _watch(self) -> None:
-        late, every = self._step > STEPS, self.after_backward_every
-        self._found = partial(self._warn, self._step) if late else self._refuse
-        notes = self._until_step and (not late or (every is not None and self._step % every == 0))
+        """Wrap the user's hooks for the coming step, and note the gradients after backward if that is due."""
+        notes = self._until_step
+        self._found: Callable[[str, list[float]], None] = self._refuse
+        if self._step > STEPS:
+            self._found = partial(self._warn, self._step)
+            every = self.after_backward_every
+            notes = notes and every is not None and self._step % every == 0
         for name in self._syncs:
             parameter = self.parameters[name]
             if parameter.is_meta or not (parameter.requires_grad and parameter.is_leaf):
@@ -96,27 +110,36 @@ class MaskedGradients:
                 for key, hook in list(hooks.items()):
                     # Only the user's hooks can be masks.
                     if not str(getattr(hook, "__module__", "")).startswith("lightning_dopt.engine."):
-                        hooks[key] = _Watched(hook, accumulated, partial(self._compare, name))
+                        hooks[key] = _WatchedHook(hook, accumulated, partial(self._compare, name))
                         self._undo.append(partial(_unwrap, hooks, key))
             if notes:
-                handle = parameter.register_post_accumulate_grad_hook(_Noting(self._after_backward, name))  # type: ignore[no-untyped-call]
+                handle = parameter.register_post_accumulate_grad_hook(_RecordNonzero(self._after_backward, name))  # type: ignore[no-untyped-call]
                 self._undo.append(handle.remove)
 
     def _compare(self, name: str, before: Tensor, after: Tensor) -> None:
         _later.read((before & (after == 0)).any(), partial(self._found, name))
 
     def _refuse(self, name: str, masked: list[float]) -> None:
-        if masked[0] and (problem := self._problem(name)) is not None:
+        if not any(masked):
+            return
+        problem = self._problem(name)
+        if problem is not None:
             raise RefusalError(problem)
 
     def _warn(self, step: int, name: str, masked: list[float]) -> None:
-        if masked[0] and (problem := self._problem(name)) is not None and not self._warned:
+        if not any(masked):
+            return
+        # Ask also after the one warning, since this adds to `names`.
+        problem = self._problem(name)
+        if problem is not None and not self._warned:
             self._warned = True
             warnings.warn(f"step {step}: {problem}", stacklevel=1)
 
     def _problem(self, name: str) -> str | None:
+        """Return why the plan would move the masked elements of a parameter, or ``None`` if it can keep them still."""
         sync = self._syncs[name]
-        if id(sync) not in self._spreaders:  # asked late and once, since it runs the codec on probes
+        # The search runs the codec on probes, so it is done only when needed, and once.
+        if id(sync) not in self._spreaders:
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
         if component is None:
@@ -130,35 +153,45 @@ class MaskedGradients:
         )
 
 
-class _Watched:
+class _WatchedHook:
     """A hook of the user, which reports the elements that had a value before it, and the gradient after it."""
 
     def __init__(self, hook: Callable[[Tensor], Any], accumulated: bool, report: Callable[[Tensor, Tensor], None]):
-        self.hook, self.accumulated, self.report = hook, accumulated, report
+        self.hook = hook
+        self.accumulated = accumulated
+        self.report = report
 
     def __call__(self, argument: Tensor) -> Any:
-        before = _with_value(argument.grad if self.accumulated else argument)
+        before = _clearly_nonzero(self._gradient(argument))
         result = self.hook(argument)
-        after = argument.grad if self.accumulated else argument
+        after = self._gradient(argument)
         if isinstance(result, Tensor):
             after = result
         if before is not None and after is not None and after.layout == torch.strided:
             self.report(before, after)
         return result
 
+    def _gradient(self, argument: Tensor) -> Tensor | None:
+        # A hook after accumulation gets the parameter, and one before it gets the gradient.
+        if self.accumulated:
+            return argument.grad
+        return argument
 
-class _Noting:
+
+class _RecordNonzero:
     """A hook that notes which elements of the accumulated gradient have a value."""
 
     def __init__(self, notes: dict[str, Tensor], name: str) -> None:
-        self.notes, self.name = notes, name
+        self.notes = notes
+        self.name = name
 
     def __call__(self, parameter: Tensor) -> None:
-        if (found := _with_value(parameter.grad)) is not None:
-            self.notes[self.name] = found
+        nonzero = _clearly_nonzero(parameter.grad)
+        if nonzero is not None:
+            self.notes[self.name] = nonzero
 
 
-def _with_value(gradient: Tensor | None) -> Tensor | None:
+def _clearly_nonzero(gradient: Tensor | None) -> Tensor | None:
     """Return which elements are clearly not zero; none, if one is not finite. ``None`` for sparse and empty gradients."""
     if gradient is None or gradient.layout != torch.strided or not gradient.numel():
         return None
@@ -173,5 +206,6 @@ def _hooks(parameter: Tensor) -> list[tuple[MutableMapping[int, Any], bool]]:
 
 
 def _unwrap(hooks: MutableMapping[int, Any], key: int) -> None:
-    if isinstance(hooks.get(key), _Watched):  # unless the user has removed it
+    # The user may have removed the hook meanwhile.
+    if isinstance(hooks.get(key), _WatchedHook):
         hooks[key] = hooks[key].hook

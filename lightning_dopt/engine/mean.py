@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -26,7 +26,8 @@ class MeanReplica:
     """
 
     def __init__(self, world: World, weights: Sequence[float]) -> None:
-        self.world, self.weights = world, weights
+        self.world = world
+        self.weights = weights
         self.known: KnownMeans | None = None
         """If set, :meth:`consensus` sends only what is not known: lanes by their position, and ``"buffers"``."""
 
@@ -39,12 +40,18 @@ class MeanReplica:
                 part.copy_((yield from self.mean(part, label)))
                 _wait_for_device(part)
             return value
-        share, size = self.weights[self.world.rank], self.world.size
-        if share != 1.0 / size:  # the plain mean is scaled once, after the sum
+        share = self.weights[self.world.rank]
+        size = self.world.size
+        # The plain mean is scaled once, after the sum.
+        if share != 1.0 / size:
             value.mul_(share * size)
         total: Tensor = yield self.world.all_reduce(value, label, overhead=True)
-        present = self.world.present  # known only after the sum, in which a rank may be lost
-        return total.mul_(1.0 / size if len(present) == size else 1.0 / (size * sum(self.weights[j] for j in present)))
+        # A rank may be lost during the sum, so this is read only now.
+        present = self.world.present
+        if len(present) == size:
+            return total.mul_(1.0 / size)
+        present_weight = sum(self.weights[j] for j in present)
+        return total.mul_(1.0 / (size * present_weight))
 
     def consensus(
         self,
@@ -56,55 +63,83 @@ class MeanReplica:
         average: Callable[[Lane], Comm[Tensor]] | None = None,
         without: Collection[int] = (),
     ) -> Comm[tuple[Tensor, list[Tensor]]]:
-        """See :meth:`Engine.consensus`.
+        """Return the distance of the replicas from their mean, and that mean; see :meth:`Engine.consensus`.
 
-        ``average`` replaces the exact mean of a part. ``take`` gets neither lent lanes, nor those at the positions ``without``.
+        Args:
+            lanes: The parameters.
+            buffers: The module's buffers.
+            label: Name in the ledger.
+            take: Gets each part of a lane with its mean. These means are then not returned.
+            lend: Whether a lane that is equal on all ranks is its own mean, without a copy. ``take`` does not get it.
+            average: Replaces the exact mean of a part.
+            without: Positions of lanes to leave out.
         """
-        means, device = [], lanes[0].live.device
-        total = torch.zeros(1, dtype=torch.float64, device=device)
+        device = lanes[0].live.device
+        squared_distance = torch.zeros(1, dtype=torch.float64, device=device)
         own: dict[Hashable, Tensor] = {k: lane.live for k, lane in enumerate(lanes) if k not in without}
         if buffers.buffers:
             buffers.pack()
             own["buffers"] = buffers.lane.live
-        known = {} if self.known is None else (yield from self.known.find(own, device))
+        known: dict[Hashable, Tensor] = {}
+        if self.known is not None:
+            known = yield from self.known.find(own, device)
+
+        means = []
         for k, lane in enumerate(lanes):
             if k in without:
                 continue
-            begin, equal = 0, known.get(k) is lane.live
-            if equal and lend:
+            is_equal = known.get(k) is lane.live
+            if is_equal and lend:
                 if take is None:
                     means.append(lane.live)
                 continue
-            for part in [lane] if take is None else buckets(lane, PART_BYTES, PART_BYTES):
+            for start, part in _parts(lane, whole=take is None):
                 if k in known:
-                    found = known[k][begin : begin + part.numel]
-                    mean = found.to(part.live.device, part.message_dtype, copy=take is not None or equal)
+                    found = known[k][start : start + part.numel]
+                    mean = found.to(part.live.device, part.message_dtype, copy=take is not None or is_equal)
                 elif average is not None:
                     mean = yield from average(part)
                 else:
                     mean = yield from self.mean(part.live.to(part.message_dtype, copy=True), label)
-                begin += part.numel
-                for ours, common in () if equal else in_tiles(part.live, mean):  # tiles keep the float64 copy small
-                    total += (ours - common).double().square_().sum()
+                if not is_equal:
+                    _add_squared_distance(squared_distance, part.live, mean)
                 if take is None:
                     means.append(mean)
                 else:
                     take(part, mean)
-                    if part.numel < lane.numel:
-                        _wait_for_device(mean)
-        total = yield from self.mean(total, label)
+                if part.numel < lane.numel:
+                    _wait_for_device(mean)
+
+        squared_distance = yield from self.mean(squared_distance, label)
         if "buffers" in known:
             means.append(known["buffers"].clone())
         elif "buffers" in own:
             means.append((yield from self.mean(own["buffers"].clone(), label)))
-        return total.sqrt(), means
+        return squared_distance.sqrt(), means
 
     def average(self, parameters: Sequence[Tensor]) -> Comm[None]:
-        """See :meth:`Engine.average`."""
+        """Replace each parameter by its mean over all replicas, computed in float32 or wider."""
         for parameter in parameters:
             part = real(parameter.detach())
             value = part.to(torch.promote_types(part.dtype, torch.float32), copy=True).contiguous()
             part.copy_((yield from self.mean(value, "consensus")))
+
+
+def _parts(lane: Lane, whole: bool) -> Iterator[tuple[int, Lane]]:
+    """Yield the parts in which a lane is averaged, each with the index of its first element."""
+    if whole:
+        yield 0, lane
+        return
+    start = 0
+    for part in buckets(lane, PART_BYTES, PART_BYTES):
+        yield start, part
+        start += part.numel
+
+
+def _add_squared_distance(total: Tensor, live: Tensor, mean: Tensor) -> None:
+    # Tiles keep the copy in float64 small.
+    for live_tile, mean_tile in in_tiles(live, mean):
+        total += (live_tile - mean_tile).double().square_().sum()
 
 
 def _wait_for_device(tensor: Tensor) -> None:

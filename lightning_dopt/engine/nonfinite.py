@@ -1,4 +1,4 @@
-"""Gradients and parameters that are not finite: found without making an accelerator wait, and said in one line."""
+"""Finds and reports gradients and parameters that are not finite, without waiting for an accelerator."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ _LARGEST = torch.finfo(torch.float32).max
 
 
 def is_finite(value: Tensor) -> bool:
-    """Whether all elements are finite numbers. One pass: a sum is not finite if an element is not; if it is too large, another."""
+    """Return whether all elements are finite."""
+    # A finite sum proves it in one pass. The second pass is needed because finite elements can overflow in the sum.
     return math.isfinite(float(value.sum())) or bool(value.isfinite().all())
 
 
 def any_nonfinite(gradients: Sequence[Tensor | None]) -> Tensor:
     """Whether the sum of a gradient is not finite, as one flag on the device of the first."""
     sums = []
-    for g in gradients:
-        if g is not None:
-            values = real(g if g.layout == torch.strided else g.coalesce().values())
-            # A sum in float16 would overflow for finite gradients.
-            sums.append(values.sum(dtype=torch.promote_types(values.dtype, torch.float32)))
+    for gradient in gradients:
+        if gradient is None:
+            continue
+        if gradient.layout != torch.strided:
+            gradient = gradient.coalesce().values()
+        values = real(gradient)
+        # A sum in float16 would overflow for finite gradients.
+        sums.append(values.sum(dtype=torch.promote_types(values.dtype, torch.float32)))
     if all(s.is_cpu and abs(s.item()) <= _LARGEST for s in sums):
         return FINITE
     return ~torch.stack([s.to(sums[0].device, torch.float32) for s in sums]).isfinite().all()
@@ -35,14 +39,17 @@ def any_nonfinite(gradients: Sequence[Tensor | None]) -> Tensor:
 
 def silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
     """Make gradients zero if ``bad`` is set."""
-    for g in gradients:
-        if g is not None:
-            # Not a product with zero, which would keep NaN.
-            (g if g.layout == torch.strided else g._values()).masked_fill_(bad.to(g.device) > 0, 0.0)
+    for gradient in gradients:
+        if gradient is None:
+            continue
+        if gradient.layout != torch.strided:
+            gradient = gradient._values()
+        # A product with zero would keep NaN.
+        gradient.masked_fill_(bad.to(gradient.device) > 0, 0.0)
 
 
 def silence_bucket(flat: Tensor) -> Tensor:
-    """Whether the sum of a bucket is not finite; then the bucket becomes zeros. Where there is a device, without waiting for it."""
+    """Fill a bucket with zeros if its sum is not finite, and return that as a flag. It does not wait for an accelerator."""
     total = flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32))
     if total.is_cpu and math.isfinite(float(total)):
         return FINITE

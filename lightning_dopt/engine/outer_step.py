@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -34,19 +35,31 @@ class OuterStep:
     def __init__(
         self, outer: Outer, lane: Lane, anchor: Tensor, storage: Storage, site: World | None = None, label: str = ""
     ) -> None:
-        self.outer, self.lane, self.anchor, self.site, self.label = outer, lane, anchor, site, label
+        self.outer = outer
+        self.lane = lane
+        self.anchor = anchor
+        self.site = site
+        self.label = label
         self.storage = storage
         self.dtype = storage.dtype if outer.as_sgd() is not None else None
-        self.share = lane.numel if site is None else -(-lane.numel // site.size)
-        self._fields = lane.fields if site is None else self._own_fields(site.rank)
+        self.share = lane.numel
+        """The most elements that one rank steps."""
+        self._fields = lane.fields
+        if site is not None:
+            self.share = math.ceil(lane.numel / site.size)
+            self._fields = self._own_fields(site.rank)
         self.anchors = [field.of(anchor) for field in self._fields]
         """The tensors that the optimizer steps."""
         self.optimizer = outer.build(self.anchors)
 
     def _own_fields(self, rank: int) -> list[Field]:
-        first, last = min(rank * self.share, self.lane.numel), min((rank + 1) * self.share, self.lane.numel)
-        starts = range(first, last, PART) or [first]
-        return [Field("share", start, torch.Size([min(PART, last - start)])) for start in starts]
+        """Return a rank's share of the anchor, in parts."""
+        first = min(rank * self.share, self.lane.numel)
+        last = min(first + self.share, self.lane.numel)
+        if first == last:
+            # An optimizer needs at least one tensor.
+            return [Field("share", first, torch.Size([0]))]
+        return [Field("share", start, torch.Size([min(PART, last - start)])) for start in range(first, last, PART)]
 
     def reset(self) -> None:
         """Forget the optimizer's state."""
@@ -74,42 +87,54 @@ class OuterStep:
 
         The host would be slow with the one thread that torchrun gives it, and might round otherwise than the other ranks.
         """
+        for anchor, field in zip(self.anchors, self._fields, strict=True):
+            self._step_on_device(anchor, field.of(direction).view(-1))
+
+    def _step_on_device(self, anchor: Tensor, direction: Tensor) -> None:
+        """Step one tensor: copy each part and its momentum to the device, step it there, and copy both back."""
         (group,) = self.optimizer.param_groups
         options = {name: group[name] for name in _SGD_OPTIONS}
         device = direction.device
-        for anchor, field in zip(self.anchors, self._fields, strict=True):
-            vectors = [anchor.view(-1), field.of(direction).view(-1)]
-            is_first = self.optimizer.state.get(anchor, {}).get(_MOMENTUM) is None
-            if group["momentum"]:
-                state = self.optimizer.state[anchor]
-                if is_first:
-                    state[_MOMENTUM] = self.storage.placed(torch.empty_like(anchor), device, self.dtype)
-                vectors.append(state[_MOMENTUM].view(-1))
-            for kept, part, *kept_momentum in parts(*vectors):
-                weights = kept.to(device, non_blocking=True)
-                momenta: list[Any] = [None]  # torch fills it in the first step
-                if kept_momentum and not is_first:
-                    momenta = [kept_momentum[0].to(device, non_blocking=True).to(part.dtype)]
-                sgd([weights], [part], momenta, foreach=True, **options)
-                part.copy_(weights)
-                kept.copy_(weights)
-                if kept_momentum:
-                    kept_momentum[0].copy_(momenta[0])
+        is_first_step = self.optimizer.state.get(anchor, {}).get(_MOMENTUM) is None
+        host_momenta: list[Tensor] = []
+        if group["momentum"]:
+            state = self.optimizer.state[anchor]
+            if is_first_step:
+                state[_MOMENTUM] = self.storage.placed(torch.empty_like(anchor), device, self.dtype)
+            host_momenta = [part for (part,) in parts(state[_MOMENTUM].view(-1))]
+
+        for k, (host_weights, gradient) in enumerate(parts(anchor.view(-1), direction)):
+            weights = host_weights.to(device, non_blocking=True)
+            # In the first step, torch replaces the None with the new momentum.
+            momenta: list[Any] = [None]
+            if host_momenta and not is_first_step:
+                momenta = [host_momenta[k].to(device, non_blocking=True).to(gradient.dtype)]
+            sgd([weights], [gradient], momenta, foreach=True, **options)
+            gradient.copy_(weights)
+            host_weights.copy_(weights)
+            if host_momenta:
+                host_momenta[k].copy_(momenta[0])
 
     def step_share(self, direction: Tensor) -> None:
         """Step this rank's tensors. A narrow momentum is widened for a few of them at a time."""
         pairs = list(zip(self.anchors, self._fields, strict=True))
-        for group in [pairs] if self.dtype is None else _groups(pairs):
+        groups = [pairs]
+        if self.dtype is not None:
+            groups = _groups(pairs)
+        for group in groups:
             for anchor, field in group:
                 anchor.grad = field.of(direction)
-                self._convert(anchor, anchor.dtype)
+                self._cast_momentum(anchor, anchor.dtype)
+            # The optimizer skips the tensors of the other groups, which have no gradient.
             self.optimizer.step()
             for anchor, _ in group:
                 anchor.grad = None
-                self._convert(anchor, self.dtype)
+                self._cast_momentum(anchor, self.dtype)
 
-    def _convert(self, anchor: Tensor, dtype: torch.dtype | None) -> None:
-        state = self.optimizer.state.get(anchor, {}) if self.dtype is not None else {}
+    def _cast_momentum(self, anchor: Tensor, dtype: torch.dtype | None) -> None:
+        if self.dtype is None:
+            return
+        state = self.optimizer.state.get(anchor, {})
         if state.get(_MOMENTUM) is not None:
             state[_MOMENTUM] = state[_MOMENTUM].to(dtype)
 
@@ -118,17 +143,23 @@ class OuterStep:
         for start in range(0, self.share, PART):
             length = min(PART, self.share - start)
             shares = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
-            mine = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)  # padded: the last share may be shorter
-            mine[: len(shares[site.rank])].copy_(shares[site.rank])
-            rows = yield site.all_gather(mine, f"{self.label}/site")
-            for part, row in zip(shares, rows if not mine.is_meta else (), strict=False):
+            # The last share may be shorter, but an all-gather needs equal lengths.
+            padded = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)
+            own = shares[site.rank]
+            padded[: len(own)].copy_(own)
+            rows = yield site.all_gather(padded, f"{self.label}/site")
+            # A forecast only counts the bytes, and returns no rows.
+            if padded.is_meta:
+                continue
+            for part, row in zip(shares, rows, strict=False):
                 part.copy_(row[: len(part)])
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue with the state of the optimizer."""
-        self.optimizer.load_state_dict(state)  # widens the momentum to the type of the anchor
+        # Torch casts the momentum to the dtype of the anchor, so it is narrowed again below.
+        self.optimizer.load_state_dict(state)
         for anchor in self.anchors:
-            self._convert(anchor, self.dtype)
+            self._cast_momentum(anchor, self.dtype)
             own = self.optimizer.state.get(anchor, {})
             if self.streams and own.get(_MOMENTUM) is not None:
                 own[_MOMENTUM] = self.storage.placed(own[_MOMENTUM].contiguous(), self.lane.live.device)
@@ -140,14 +171,17 @@ def _in_place(optimizer: torch.optim.Optimizer, wanted: bool) -> Iterator[None]:
 
     The values are equal. Torch does the first with ``foreach``, which is its default on a GPU only.
     """
-    groups = [g for g in optimizer.param_groups if g["nesterov"]] if isinstance(optimizer, torch.optim.SGD) else []
-    open_ = [group for group in groups if group["foreach"] is None and not group.get("fused")]
-    for group in open_:
+    undecided = []
+    if isinstance(optimizer, torch.optim.SGD):
+        for group in optimizer.param_groups:
+            if group["nesterov"] and group["foreach"] is None and not group.get("fused"):
+                undecided.append(group)
+    for group in undecided:
         group["foreach"] = wanted
     try:
         yield
     finally:
-        for group in open_:
+        for group in undecided:
             group["foreach"] = None
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.flat.slots import Field, FlatGradients, Lane
 
@@ -19,7 +20,8 @@ class Packed:
     """
 
     def __init__(self, source: Lane, positions: Tensor) -> None:
-        self.source, self.positions = source, positions
+        self.source = source
+        self.positions = positions
         shape = torch.Size([positions.numel()])
         self.lane = Lane(source.live.new_zeros(shape), [Field(source.fields[0].name, 0, shape)])
         self.gather()
@@ -47,13 +49,13 @@ class PackedGradients(FlatGradients):
         self.packed = Packed(self.lane, positions)
         self.lane = self.packed.lane
 
+    @override
     def gather(self) -> None:
-        """See :meth:`FlatGradients.gather`."""
         super().gather()
         self.packed.gather()
 
+    @override
     def scatter(self, used: Sequence[bool] | None = None) -> None:
-        """See :meth:`FlatGradients.scatter`."""
         self.packed.source.live.zero_()
         self.packed.scatter()
         super().scatter(used)

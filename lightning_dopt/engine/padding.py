@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.engine import Engine
 from lightning_dopt.engine.spreading import may_spread, spreader
+from lightning_dopt.engine.sync_runner import lanes_of
 
 
 class PaddingRows:
@@ -31,9 +32,9 @@ class PaddingRows:
         tables = [part for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag)]
         rows = {names.get(id(table.weight), ""): table.padding_idx for table in tables if table.padding_idx is not None}
         self._rows: dict[str, dict[str, int]] = {"gradients": {}, "parameters": {}}
-        for sync in engine.plan if rows else ():
-            if sync.what.slot in self._rows and may_spread(sync) and spreader(engine.plan, sync, engine.world.size):
-                self._rows[sync.what.slot] |= {n: rows[n] for n in selected(sync, engine.parameters) if n in rows}
+        """For each kind of sync, the padding rows that it would move, by the name of their parameter."""
+        if rows:
+            self._add_moved_rows(rows)
         for name in self._rows["gradients"] | self._rows["parameters"]:
             if engine.parameters[name] is not module.get_parameter(name):
                 self._drop(name)
@@ -47,15 +48,23 @@ class PaddingRows:
             for name, row in held.items()
         }
 
+    def _add_moved_rows(self, rows: dict[str, int]) -> None:
+        engine = self.engine
+        for sync in engine.plan:
+            slot = sync.what.slot
+            if slot in self._rows and may_spread(sync) and spreader(engine.plan, sync, engine.world.size):
+                self._rows[slot] |= {name: rows[name] for name in selected(sync, engine.parameters) if name in rows}
+
     def _drop(self, name: str) -> None:
         for rows in self._rows.values():
             rows.pop(name, None)
 
     def _note(self, name: str, row: int, gradient: Tensor) -> None:
         if not gradient.is_sparse:
-            self._trained[name] = gradient[row].any()  # read later: backward must not wait for the device
+            # The flag is read later, since backward must not wait for the device.
+            self._trained[name] = gradient[row].any()
 
-    def _held(self, slot: str) -> dict[str, int]:
+    def _fixed_rows(self, slot: str) -> dict[str, int]:
         """The rows for a kind of sync. It waits for the device once."""
         while self._trained:
             name, trained = self._trained.popitem()
@@ -65,8 +74,8 @@ class PaddingRows:
         return self._rows[slot]
 
     def clear_gradients(self) -> None:
-        """After a sync of gradients, give the rows none again."""
-        for name, row in self._held("gradients").items():
+        """Set the gradients of the rows to zero again, after a sync of gradients."""
+        for name, row in self._fixed_rows("gradients").items():
             gradient = self.engine.parameters[name].grad
             if gradient is not None and not gradient.is_sparse:
                 gradient[row].zero_()
@@ -74,19 +83,23 @@ class PaddingRows:
     @contextmanager
     def kept(self) -> Iterator[None]:
         """After the block, in which syncs of parameters run, the rows and their anchors have the values from before it."""
-        rows, parameters = self._held("parameters"), self.engine.parameters
+        rows = self._fixed_rows("parameters")
+        parameters = self.engine.parameters
         kept = {name: parameters[name].data[row].clone() for name, row in rows.items()}
         yield
+        if not kept:
+            return
         with torch.no_grad():
             for name, value in kept.items():
                 parameters[name].data[rows[name]] = value
-            for lane in (lane for runner in self.engine.runners if kept and not runner.packed for lane in runner.lanes):
+            for lane in lanes_of(runner for runner in self.engine.runners if not runner.packed):
                 for field in lane.lane.fields:
                     if lane.anchor is not None and field.name in kept:
                         field.of(lane.anchor)[rows[field.name]].copy_(kept[field.name])
 
     def close(self) -> None:
         """Remove the hooks."""
-        while self._hooks:
-            self._hooks.popitem()[1].remove()
+        for hook in self._hooks.values():
+            hook.remove()
+        self._hooks.clear()
         self._trained.clear()

@@ -6,6 +6,7 @@ import copy
 from typing import Any
 
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.world import World
 from lightning_dopt.compress.base import Compressor
@@ -31,8 +32,10 @@ def make_channel(
     shared_memory: bool = False,
 ) -> Channel:
     """The channel for one lane of a sync; for the arguments see :class:`Channel`."""
-    size, n = sync.topology.site_size, world.size
+    size = sync.topology.site_size
+    n = world.size
     if size is not None and size < n and not sync.topology.complete:
+        # The sync stays inside each site, where it is a mean over all ranks.
         inside = world.part(Sites(size).members(n), fast=True)
         return make_channel(over_all(sync), lane, inside, seed, label, share, checksum)
     if in_two_levels(sync, world):
@@ -41,9 +44,12 @@ def make_channel(
         others = world.part(Sites(size).counterparts(n))
         between = make_channel(over_all(sync), share_of(lane, size), others, seed, label, share, checksum)
         return SiteChannel(sync, lane, world, seed, label, inside, between)
-    kind: type[Channel] = NeighborChannel if needs_copies(sync, world) else Channel
-    if as_compressor(sync.codec)[0].codecs:
+    compressor, _ = as_compressor(sync.codec)
+    kind: type[Channel] = Channel
+    if compressor.codecs:
         kind = PhasedChannel
+    elif needs_copies(sync, world):
+        kind = NeighborChannel
     return kind(sync, lane, world, seed, label, share, checksum, shared_memory=shared_memory)
 
 
@@ -54,50 +60,61 @@ class PhasedChannel(Channel):
     """
 
     def __init__(self, sync: Sync, *others: Any, shared_memory: bool = False) -> None:
-        super().__init__(sync, *others, shared_memory=True)  # the first phase creates the memory
-        lane, world, seed, label, checksum = self.lane, self.world, self.seed, self.label, self.checksum
+        # The first phase creates the memory.
+        super().__init__(sync, *others, shared_memory=True)
         self.compressor, _ = as_compressor(sync.codec)
-        phases = [_in_phase(sync, k, codec) for k, codec in enumerate(self.compressor.codecs)]
-        self.channels = [
-            make_channel(phase, lane, world, seed, label, checksum=checksum, shared_memory=shared_memory or k > 0)
-            for k, phase in enumerate(phases)
-        ]
+        self.channels: list[Channel] = []
+        for k, codec in enumerate(self.compressor.codecs):
+            channel = make_channel(
+                _in_phase(sync, k, codec),
+                self.lane,
+                self.world,
+                self.seed,
+                self.label,
+                checksum=self.checksum,
+                shared_memory=shared_memory or k > 0,
+            )
+            self.channels.append(channel)
         first = self.channels[0].state
         for channel in [self, *self.channels]:
-            channel.state.memory, channel.state.codec, channel.state.combine = first.memory, first.codec, first.combine
+            channel.state.memory = first.memory
+            channel.state.codec = first.codec
+            channel.state.combine = first.combine
             channel.state.by_neighbor = first.by_neighbor
-            channel.state.works_in = first.works_in
+            channel.state.working_dtypes = first.working_dtypes
             channel.transfers.buffers = self.buffers
         self.overwrites = all(channel.overwrites for channel in self.channels)
 
+    @override
     def at(self, round_: int) -> Channel:
-        """See :meth:`Channel.at`."""
-        return self.channels[self.phase if self.phase is not None else self.compressor.phase(round_)]
+        if self.phase is not None:
+            return self.channels[self.phase]
+        return self.channels[self.compressor.phase(round_)]
 
+    @override
     def launch(self, message: Tensor, step: int, round_: int, need_own: bool = False) -> Flight:
-        """See :meth:`Channel.launch`."""
         return self.at(round_).launch(message, step, round_, need_own)
 
+    @override
     def keep(self) -> None:
-        """See :meth:`Channel.keep`."""
         for channel in self.channels:
             channel.keep()
 
+    @override
     def undo(self) -> None:
-        """See :meth:`Channel.undo`."""
         for channel in self.channels:
             channel.undo()
 
+    @override
     def tensors(self) -> dict[str, Tensor]:
-        """See :meth:`Channel.tensors`."""
         found = super().tensors()
         for k, channel in enumerate(self.channels):
             if channel.state.two_phase:
                 found |= {f"phase{k}.{name}": tensor for name, tensor in channel.state.relay.items()}
         return found
 
+    @override
     def load(self, tensors: dict[str, Tensor]) -> None:
-        """See :meth:`Channel.load`."""
         relays = {name: saved for name, saved in tensors.items() if name.startswith("phase")}
         super().load({name: saved for name, saved in tensors.items() if name not in relays})
         for name, saved in relays.items():
@@ -109,5 +126,8 @@ def _in_phase(sync: Sync, k: int, codec: Compressor) -> Sync:
     """The sync with the compressor of one phase in the place of its own."""
     _, memory = as_compressor(sync.codec)
     phase = copy.copy(sync)
-    phase.codec = codec if memory is None else memory.in_phase(k, codec)
+    if memory is None:
+        phase.codec = codec
+    else:
+        phase.codec = memory.in_phase(k, codec)
     return phase

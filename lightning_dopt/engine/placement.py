@@ -46,7 +46,8 @@ def device_memory(device: torch.device) -> DeviceMemory | None:
     functions = functions_of(device)
     if not hasattr(functions, "mem_get_info"):
         return None
-    free, _ = functions.mem_get_info(device)  # without what torch's allocator has reserved
+    # The free memory excludes what torch's allocator has reserved.
+    free, _ = functions.mem_get_info(device)
     return DeviceMemory(free + functions.memory_reserved(device), functions.max_memory_reserved(device))
 
 
@@ -69,18 +70,21 @@ def check_offload(owner: str, offload: Offload) -> Offload:
 def state_bytes(plan: Plan, parameters: Mapping[str, Tensor]) -> int:
     """Return the bytes that a rank keeps for the syncs of parameters, with one momentum for each outer optimizer."""
     total = 0
-    narrow = getattr(torch, plan.state_dtype).itemsize
+    itemsize = getattr(torch, plan.state_dtype).itemsize
     for sync in plan:
         if sync.what.slot != "parameters":
             continue
         count = sum(parameters[name].numel() for name in selected(sync, parameters))
         site = sync.topology.site_size or 1
-        if sync.signal == "delta" or sync.outer is not None:
-            total += 4 * count
+        _, memory = as_compressor(sync.codec)
+        has_anchor = sync.signal == "delta" or sync.outer is not None
+        if has_anchor:
+            total += torch.float32.itemsize * count
         if sync.outer is not None:
-            total += narrow * count // (site if plan.shard_outer else 1)
-        if as_compressor(sync.codec)[1] is not None:
-            total += narrow * count // site
+            shards = site if plan.shard_outer else 1
+            total += itemsize * count // shards
+        if memory is not None:
+            total += itemsize * count // site
     return total
 
 
@@ -98,7 +102,7 @@ class Placement:
 
     def __init__(self, offload: Offload, plan: Plan, parameters: Mapping[str, Tensor]) -> None:
         self.on_host = check_offload("Engine", offload) is True
-        self.is_open = False
+        self.is_provisional = False
         """Whether :meth:`settle` has yet to be called."""
         self.pinned = self.on_host
         """Whether the host's memory is pinned. Torch never returns such memory, so it waits for :meth:`settle`."""
@@ -108,28 +112,33 @@ class Placement:
         device = device_memory(self._device)
         if device is None:
             return
-        self._state = state_bytes(plan, parameters)
-        if not self.on_host and self._state <= NEGLIGIBLE * device.capacity:
+        self._state_bytes = state_bytes(plan, parameters)
+        if not self.on_host and self._state_bytes <= NEGLIGIBLE * device.capacity:
             return
         weights = sum(p.nbytes for p in parameters.values())
-        may_fit = TRAINING_COPIES * weights + self._state <= device.capacity
+        may_fit = TRAINING_COPIES * weights + self._state_bytes <= device.capacity
         if offload is False:
             if not may_fit:
                 warnings.warn(
-                    f"offload=False: the plan's state ({as_bytes(self._state)}) will not fit on {self._device} with the weights, "
-                    "gradients and Adam; set offload='auto'",
+                    f"offload=False: the plan's state ({as_bytes(self._state_bytes)}) will not fit on {self._device} with the "
+                    "weights, gradients and Adam; set offload='auto'",
                     stacklevel=2,
                 )
             return
+        self._try_host(offload, plan, weights, may_fit)
+
+    def _try_host(self, offload: Offload, plan: Plan, weights: int, may_fit: bool) -> None:
+        """Begin on the host if it has room. Otherwise ``"auto"`` stays on the device, if the state ``may_fit`` there."""
         sites = [sync.topology.site_size or 1 for sync in plan]
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE", max(sites, default=1)))
-        needed = self._state + weights  # the replica's weights wait there during a validation
+        # The replica's weights are kept on the host, too, during a validation.
+        needed = self._state_bytes + weights
         lack = lack_on_host(needed, ranks)
         # Torch rounds each pinned block up to a power of two.
         self._may_pin = not lack_on_host(2 * needed, ranks)
         self.pinned = self.pinned and self._may_pin
         if not lack:
-            self.is_open = not self.on_host
+            self.is_provisional = not self.on_host
             self.on_host = True
         elif not self.on_host and may_fit:
             self.notice = f"{self._subject} stay on {self._device}, because offloading {lack}"
@@ -141,14 +150,14 @@ class Placement:
 
     @property
     def _subject(self) -> str:
-        return f"offload='auto': the shared model and its state ({as_bytes(self._state)})"
+        return f"offload='auto': the shared model and its state ({as_bytes(self._state_bytes)})"
 
     def settle(self) -> None:
-        """Choose for good, after at least one whole step."""
+        """Make the final choice, after at least one whole step."""
         device = device_memory(self._device)
         assert device is not None
-        self.is_open = False
-        self.on_host = not fits(self._state, device)
+        self.is_provisional = False
+        self.on_host = not fits(self._state_bytes, device)
         self.pinned = self.on_host and self._may_pin
         place = "in host memory" if self.on_host else "on the device"
         self.notice = (

@@ -25,7 +25,10 @@ class Inspection:
     """
 
     def __init__(self, world: World, label: str, seed: int, checksum: bool) -> None:
-        self.world, self.label, self.seed, self.checksum = world, label, seed, checksum
+        self.world = world
+        self.label = label
+        self.seed = seed
+        self.checksum = checksum
         self.nbytes = CHECKSUM_BYTES if checksum else 0
         """Bytes of the checksum at the end of each message."""
 
@@ -34,29 +37,32 @@ class Inspection:
 
     def add_checksum(self, message: Tensor, step: int) -> Tensor:
         """A message of this rank with its checksum."""
-        return with_checksum(message, self._stamp(step, self.world.rank)) if self.checksum else message
+        if self.checksum:
+            return with_checksum(message, self._stamp(step, self.world.rank))
+        return message
 
-    def open(self, got: Mapping[int, Tensor], step: int) -> dict[int, Tensor]:
+    def open(self, messages: Mapping[int, Tensor], step: int) -> dict[int, Tensor]:
         """Messages by sender without their checksums.
 
         Raises:
             SyncError: one of them is not what its sender wrote.
         """
         if not self.checksum:
-            return dict(got)
-        whole = {j: is_intact(message, self._stamp(step, j)) for j, message in got.items()}
-        damaged = [j for j, yes in whole.items() if not bool(yes)]
+            return dict(messages)
+        # Queue all checks before reading the first, which waits for the device.
+        intact = {j: is_intact(message, self._stamp(step, j)) for j, message in messages.items()}
+        damaged = [j for j in intact if not bool(intact[j])]
         if damaged:
             raise self._refused(damaged, step, "arrived damaged (checksum)")
-        return {j: message[:-CHECKSUM_BYTES] for j, message in got.items()}
+        return {j: message[:-CHECKSUM_BYTES] for j, message in messages.items()}
 
-    def check(self, got: Mapping[int, Tensor], packings: Mapping[int, Packing | None], step: int) -> None:
+    def check(self, messages: Mapping[int, Tensor], packings: Mapping[int, Packing | None], step: int) -> None:
         """Check length and scales of messages; those with the packing ``None`` are exact and show nothing.
 
         Raises:
             SyncError: one of them cannot be what its sender wrote, or holds a number that is not finite.
         """
-        for j, message in got.items():
+        for j, message in messages.items():
             packing = packings[j]
             if packing is not None:
                 packing.check(message, partial(self._unusable, j, step))
@@ -79,6 +85,8 @@ class Inspection:
     def _refused(self, senders: Sequence[int], step: int, why: str) -> SyncError:
         where = f"rank {self.world.rank}, step {step}, sync '{self.label}'"
         ranks = ", ".join(map(str, senders))
-        applied = self.world.step != step  # an accelerator is not waited for
-        end = "it was applied, continue from the last checkpoint" if applied else "nothing of it was applied"
-        return SyncError(f"{where}: the message of rank(s) {ranks} {why}; {end}")
+        problem = f"{where}: the message of rank(s) {ranks} {why}"
+        # An accelerator is not waited for, so its checks are read in a later step.
+        if self.world.step != step:
+            return SyncError(f"{problem}; it was applied, continue from the last checkpoint")
+        return SyncError(f"{problem}; nothing of it was applied")

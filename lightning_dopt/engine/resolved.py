@@ -61,28 +61,36 @@ def restore(plan: Plan, runners: Sequence[SyncRunner], state: Mapping[str, Any],
         asked = runner.sync.transport
         # Some methods have come to name the transport that they left to "auto" in format 0.
         adapts = asked in ("auto", option) or (option == "auto" and state["defaults"] == 0)
-        for j, (lane, tensors) in enumerate(zip(runner.lanes, saved["lanes"], strict=False)):  # as in SyncRunner
-            now = _entry(lane)
+        # A sync of optimizer states has no lanes before its first round, so the lengths may differ.
+        for j, (lane, saved_lane) in enumerate(zip(runner.lanes, saved["lanes"], strict=False)):
             if state["resolved"] is not None:
-                then = state["resolved"][k][j]
+                entry = state["resolved"][k][j]
             else:
-                inferred = [
-                    _inferred(*pair, tensors["channel"], option, state["defaults"]) for pair in _channels(lane.channel)
-                ]
-                then = now | {"transports": inferred}
-            if then["outer"] != now["outer"]:
-                raise _refusal(runner.label, "outer optimizer", then["outer"], now["outer"])
-            for (channel, _), transport in zip(_channels(lane.channel), then["transports"], strict=False):
-                if transport == channel.transport or "neighbors" in (transport, channel.transport):
-                    continue
-                if not adapts:
-                    raise _refusal(runner.label, "transport", transport, channel.transport)
-                changes.append((channel, transport))
+                entry = _inferred_entry(lane, saved_lane["channel"], option, state["defaults"])
+            changes += _transport_changes(runner.label, lane, entry, adapts)
     if changes and says:
         channel, transport = changes[-1]
         say_continues(f"the transport {transport!r} in sync '{channel.label}'", repr(channel.transport))
-    for channel, transport in changes:  # last, so that a refusal leaves all channels as they were
+    # This comes last, so that a refusal leaves all channels as they were.
+    for channel, transport in changes:
         channel._set_transport(transport, "as in the checkpoint")
+
+
+def _transport_changes(
+    label: str, lane: LaneRunner, stored: Mapping[str, Any], adapts: bool
+) -> list[tuple[Channel, Way]]:
+    """Return the channels of a lane that had another transport in the stored run, each with that transport."""
+    outer = _entry(lane)["outer"]
+    if stored["outer"] != outer:
+        raise _refusal(label, "outer optimizer", stored["outer"], outer)
+    changes = []
+    for (channel, _), transport in zip(_channels(lane.channel), stored["transports"], strict=False):
+        if transport == channel.transport or "neighbors" in (transport, channel.transport):
+            continue
+        if not adapts:
+            raise _refusal(label, "transport", transport, channel.transport)
+        changes.append((channel, transport))
+    return changes
 
 
 def _refusal(label: str, what: str, then: str, now: str) -> ValueError:
@@ -91,21 +99,32 @@ def _refusal(label: str, what: str, then: str, now: str) -> ValueError:
     )
 
 
+def _inferred_entry(lane: LaneRunner, tensors: Collection[str], option: Transport, version: int) -> dict[str, Any]:
+    """Return the entry of a lane for a checkpoint that has none."""
+    transports = [_inferred(channel, prefix, tensors, option, version) for channel, prefix in _channels(lane.channel)]
+    return _entry(lane) | {"transports": transports}
+
+
 def _inferred(channel: Channel, prefix: str, tensors: Collection[str], option: Transport, version: int) -> Way:
     """Return the transport that a channel had in format 0 or 1, which did not store it."""
     if isinstance(channel, SiteChannel):
         channel = channel.between
-    sync, link = channel.sync, channel.world.link
+    sync = channel.sync
+    link = channel.world.link
     if option != "auto":
         return option
     if sums(sync.codec, sync.combine):
         return "all_reduce"
     if channel.two_phase.state:
-        return "two_phase" if any(name.startswith(prefix) for name in tensors) else "all_gather"
+        if any(name.startswith(prefix) for name in tensors):
+            return "two_phase"
+        return "all_gather"
     if version == 0 and not sync.combine.linear:
         return "all_gather"
     if version == 0 and link is not None:
-        link = Link(link.mbit, link.ms / 2)  # a message took one latency, not a round trip
+        # In format 0, a message took one latency and not a round trip.
+        link = Link(link.mbit, link.ms / 2)
     dense = channel.lane.numel * channel.lane.message_dtype.itemsize
     sent = busiest(channel.two_phase, channel.nbytes)
-    return choose("auto", sync.codec, sync.combine, channel.world.size, dense, sent, link)[0]
+    transport, _ = choose("auto", sync.codec, sync.combine, channel.world.size, dense, sent, link)
+    return transport

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.checks import ParameterChecks
@@ -23,19 +25,22 @@ class Rounds:
     """
 
     def __init__(self, builder: Builder, schedule: Due, checks: ParameterChecks, buffers: FlatBuffers) -> None:
-        self.builder, self.schedule, self.checks, self.buffers = builder, schedule, checks, buffers
+        self.builder = builder
+        self.schedule = schedule
+        self.checks = checks
+        self.buffers = buffers
         self.drift = Drift(builder.plan, builder.world, builder.flat)
 
-    def begin(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """Before the forward pass: send a round of order ``cta`` or ``awc``, and apply the first kind."""
+    def before_forward(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Send a round of order ``cta`` or ``awc``. One of order ``cta`` is also applied."""
         if runner.stale:
-            yield from self._average(runner, step)
+            yield from self._plain_average(runner, step)
             return
         self.send(runner, step)
         if runner.sync.apply.order == "cta":
             yield from runner.apply(step)
 
-    def tick(self, runner: SyncRunner, step: int) -> Comm[None]:
+    def after_update(self, runner: SyncRunner, step: int) -> Comm[None]:
         """After the optimizer's update: run the round of this step, or apply what is due of earlier ones."""
         if runner.sync.apply.order == "atc" and self.schedule.due(runner.sync, step):
             yield from self.run(runner, step)
@@ -44,9 +49,12 @@ class Rounds:
 
     def run(self, runner: SyncRunner, step: int) -> Comm[None]:
         """Send a round, and apply it if it belongs to the same step."""
-        slot, apply, world = runner.sync.what.slot, runner.sync.apply, self.builder.world
+        slot = runner.sync.what.slot
+        apply = runner.sync.apply
+        world = self.builder.world
         if world.leave_out is not None:
-            functions_of(runner.lanes[0].lane.live.device).synchronize()  # a rank comes when its steps are complete
+            # A rank must not count as ready while its device still computes the steps.
+            functions_of(runner.lanes[0].lane.live.device).synchronize()
             yield world.begin_round(runner.label)
         if slot == "buffers":
             yield from self.average_buffers(runner, step)
@@ -54,28 +62,43 @@ class Rounds:
         if slot == "optimizer":
             self.builder.fill_states(runner)
         if runner.stale:
-            yield from self._average(runner, step)
+            yield from self._plain_average(runner, step)
             return
-        if apply.at_next_send:  # it is waited for in this step anyway, and its memory must be settled
+
+        if apply.at_next_send:
+            # The previous round must have updated the codec's memory. This step waits for that round anyway.
             yield from runner.wait_pending()
-        drifts, at_once = self.drift.in_anchors(runner), apply.delay == 0 and not apply.at_next_send
-        if drifts and not at_once:
+        may_drift = self.drift.in_anchors(runner)
+        is_blocking = apply.delay == 0 and not apply.at_next_send
+        if may_drift and not is_blocking:
             yield from self.drift.anchors_later(runner, step)
+
         self.send(runner, step)
         if apply.delay == 0:
             yield from runner.apply(step)
-        for lane in runner.lanes if apply.delay else ():
-            yield from lane.advance(step)  # the mean inside a site, so that the slow link has the whole delay
-        if drifts and at_once:
+        else:
+            # Finish the mean inside a site now, so that the slow link has the whole delay.
+            for lane in runner.lanes:
+                yield from lane.advance(step)
+        if may_drift and is_blocking:
             yield from self.drift.anchors(runner, step)
 
-    def close(self, runner: SyncRunner, step: int) -> Comm[None]:
+    def finish(self, runners: Sequence[SyncRunner], step: int) -> Comm[None]:
+        """After the last step, apply all messages in flight, and then run the syncs that are due at the end."""
+        for runner in runners:
+            if self.builder.plan.last_round and runner.sync.what.slot == "parameters":
+                yield from self._last_round(runner, step)
+            yield from runner.drain()
+        for runner in runners:
+            if runner.sync.when.at_end:
+                yield from self.run(runner, step)
+
+    def _last_round(self, runner: SyncRunner, step: int) -> Comm[None]:
         """End a sync of changes: send the steps since its last round, then give all replicas the anchor."""
-        sent = any(lane.flights and lane.flights[-1].step == step for lane in runner.lanes)
-        sent = sent or (not runner.sync.apply.delay and all(lane.last_step == step for lane in runner.lanes))
-        for lane in runner.lanes:
-            yield from lane.drain()
-        if step and runner.lanes and (runner.stale or not sent):
+        # Ask before draining, which removes the flights that tell it.
+        has_unsent_steps = runner.stale or not runner.has_sent_at(step)
+        yield from runner.drain()
+        if step > 0 and runner.lanes and has_unsent_steps:
             yield from self.run(runner, step)
         for lane in runner.lanes:
             yield from lane.drain()
@@ -89,12 +112,13 @@ class Rounds:
             FloatingPointError: parameters are not finite; nothing is sent, so that other replicas stay as they are.
         """
         if runner.sync.what.slot == "parameters" and self.builder.plan.on_nonfinite != "ignore":
-            rare = runner.sync.when.period != 1  # in every step the host must stay ahead of an accelerator
-            self.checks.finite([lane.lane for lane in runner.lanes], runner.label, step, rare)
+            # A check in every step must not wait for the accelerator, or the host could never queue work ahead of it.
+            may_wait = runner.sync.when.period != 1
+            self.checks.finite([lane.lane for lane in runner.lanes], runner.label, step, may_wait)
         runner.send(step)
 
-    def _average(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """A plain average in place of a round with an anchor that is out of date: replicas and anchors are equal afterwards."""
+    def _plain_average(self, runner: SyncRunner, step: int) -> Comm[None]:
+        """Run an exact average in place of a round with a stale anchor, and take the result as the new anchor."""
         average = self.builder.plain_average(runner, step)
         self.send(average, step)
         yield from average.apply(step)

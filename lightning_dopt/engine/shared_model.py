@@ -18,6 +18,7 @@ from lightning_dopt.compress.quantize import Blockwise
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.mean import PART_BYTES
 from lightning_dopt.engine.phased import make_channel
+from lightning_dopt.engine.sync_runner import anchors_by_name, of_parameters
 from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.ladder import FRAGMENTS
@@ -29,18 +30,15 @@ LABEL = "final mean"
 """Name of the compressed mean in the ledger."""
 ROUNDS, SECONDS = 3, 10.0
 """A mean is costly if it takes longer than both so many rounds and so many seconds."""
-SMALL, LARGE = 250_000, 50_000_000
-"""Parameters below which a mean is never costly, and from which on it is costly unless the link has been timed."""
+SMALL = 250_000
+"""Number of parameters below which a mean is never costly."""
+LARGE = 50_000_000
+"""Number of parameters from which a mean counts as costly while the link has not been timed."""
 
 
 def anchors_of(engine: Engine) -> dict[str, Tensor]:
     """Return the anchors that are up to date, by the name of their parameter. The names are the same on all ranks."""
-    anchors: dict[str, Tensor] = {}
-    for runner in engine.runners:
-        for lane in runner.lanes:
-            if lane.anchor is not None and runner.sync.what.slot == "parameters" and not runner.stale:
-                anchors |= {field.name: field.of(lane.anchor) for field in lane.lane.fields}
-    return anchors
+    return anchors_by_name(runner for runner in of_parameters(engine.runners) if not runner.stale)
 
 
 def mean_is_costly(engine: Engine, hurried: bool = False) -> bool:
@@ -53,13 +51,16 @@ def mean_is_costly(engine: Engine, hurried: bool = False) -> bool:
     count = sum(lane.numel for lane in engine.flat.lanes)
     if count < SMALL or not engine.has_shared_model:
         return False
-    if (_round_sync(engine).topology.site_size or 1) >= engine.world.size:  # there is one replica
+    site_size = _round_sync(engine).topology.site_size or 1
+    is_one_replica = site_size >= engine.world.size
+    if is_one_replica:
         return False
     if engine.fitter is None or not engine.fitter.ladder.recent:
         return count >= LARGE
     recent = engine.fitter.ladder.recent
-    seconds = 32 * FRAGMENTS * min(sample.travel for sample in recent)
-    round_seconds = FRAGMENTS * engine.fitter.rung.turn * min(sample.step for sample in recent)
+    # `travel` is the time of one fragment in one bit, and the mean sends all fragments in 32.
+    seconds = 32 * FRAGMENTS * min(times.travel for times in recent)
+    round_seconds = FRAGMENTS * engine.fitter.rung.turn * min(times.step for times in recent)
     return seconds > SECONDS and (hurried or seconds > ROUNDS * round_seconds)
 
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt.comm.world import Pending
@@ -15,7 +16,9 @@ from lightning_dopt.comm.world import Pending
 def functions_of(device: torch.device) -> Any:
     """The module with the device's streams; the CPU's, which do nothing, where there are none."""
     functions = getattr(torch, device.type, torch.cpu)
-    return functions if functions.is_available() else torch.cpu
+    if functions.is_available():
+        return functions
+    return torch.cpu
 
 
 class SideStream:
@@ -29,34 +32,35 @@ class SideStream:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._on = functions_of(device)
-        self._stream = self._on.Stream()
-        self._numbers: list[tuple[torch.Tensor, _later.Act]] = []
+        self._functions = functions_of(device)
+        self._stream = self._functions.Stream()
+        self._deferred_checks: list[tuple[torch.Tensor, _later.Act]] = []
 
     @contextmanager
     def work(self) -> Iterator[None]:
         """Run the operations of the block on this stream."""
-        self._stream.wait_stream(self._on.current_stream())
-        with self._on.stream(self._stream), _later.holding(self._numbers):
+        self._stream.wait_stream(self._functions.current_stream())
+        with self._functions.stream(self._stream), _later.holding(self._deferred_checks):
             yield
 
     def join(self) -> None:
         """Let the current stream wait for this one, and queue the checks of numbers that were computed here."""
-        self._on.current_stream().wait_stream(self._stream)
-        for value, act in self._numbers:
+        self._functions.current_stream().wait_stream(self._stream)
+        for value, act in self._deferred_checks:
             _later.read(value, act)
-        self._numbers.clear()
+        self._deferred_checks.clear()
 
     def waiting(self, pending: Pending) -> Pending:
         """Wrap a pending transfer so that this stream waits for it."""
-        return _Waiting(self, pending)
+        return _PendingOnStream(self, pending)
 
 
-class _Waiting(Pending):
+class _PendingOnStream(Pending):
     def __init__(self, side: SideStream, pending: Pending) -> None:
-        self.side, self.pending = side, pending
+        self.side = side
+        self.pending = pending
 
+    @override
     def wait(self) -> Any:
-        """See :meth:`Pending.wait`."""
         with self.side.work():
             return self.pending.wait()

@@ -70,13 +70,18 @@ class Simulation:
         leave_out: int = 0,
     ) -> None:
         check_int("Simulation", "n", n, 1)
-        self.seconds = [step_seconds] * n if isinstance(step_seconds, (int, float)) else list(step_seconds)
+        if isinstance(step_seconds, (int, float)):
+            self.seconds = [step_seconds] * n
+        else:
+            self.seconds = list(step_seconds)
         if len(self.seconds) != n:
             raise RefusalError(f"Simulation(step_seconds={step_seconds!r}): must be one number or {n} numbers")
         self.pace = pace
         self.round_steps = _round_steps(pace, self.seconds)
         """Number of steps of each rank per round; empty without ``pace``."""
-        self._turns = [Turns(pace.steps) for _ in range(n)] if pace is not None else []
+        self._turns: list[Turns] = []
+        if pace is not None:
+            self._turns = [Turns(pace.steps) for _ in range(n)]
         self.backward = backward
         self.worlds = SimulatedWorld.create(n, link, on_lost_peer, patience, rest, leave_out)
         self.alive = list(range(n))
@@ -98,7 +103,8 @@ class Simulation:
             for replica, world, opt in zip(self.replicas, self.worlds, self.optimizers, strict=True)
         ]
         for engine in self.engines:
-            engine.shares_start = False  # ``init`` decides
+            # `init` may give the ranks different weights on purpose.
+            engine.shares_start = False
 
     def run(self, steps: int) -> Simulation:
         """Train for ``steps`` optimizer steps; with ``pace``, these are the steps of the fastest rank."""
@@ -124,18 +130,21 @@ class Simulation:
         if self.pace is None:
             return self.alive
         step = self.engines[self.alive[0]].step + 1
-        shares, turns = self.round_steps, self._turns
-        ranks = [r for r in self.alive if turns[r].takes(step, shares[r], self.engines[r].communicates(step))]
+        ranks = []
         for rank in self.alive:
-            if rank not in ranks:
-                self.engines[rank].skip(1)
+            engine = self.engines[rank]
+            if self._turns[rank].takes(step, self.round_steps[rank], engine.communicates(step)):
+                ranks.append(rank)
+            else:
+                engine.skip(1)
         return ranks
 
     def _pass(self, ranks: list[int]) -> None:
         """Run the forward and backward pass of the given ranks."""
         for rank in ranks:
             replica = self.replicas[rank]
-            for parameter in replica.values():  # what zero_grad does, in a tenth of the time
+            # This does what zero_grad does, in a tenth of the time.
+            for parameter in replica.values():
                 parameter.grad = None
             if self.engines[rank].is_late:
                 continue
@@ -163,7 +172,9 @@ class Simulation:
     def distance(self) -> float:
         """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)``."""
         with torch.no_grad():
-            return float(lockstep([self.engines[rank].consensus() for rank in self.alive])[0][0])
+            results = lockstep([self.engines[rank].consensus() for rank in self.alive])
+        distance, _ = results[0]
+        return float(distance)
 
     @property
     def bytes(self) -> list[int]:
@@ -177,9 +188,11 @@ def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:
         return []
     if not pace.dynamic:
         return [pace.steps] * len(seconds)
-    if pace.speeds is None and min(seconds) <= 0.0:
-        raise RefusalError(f"Simulation(pace={pace!r}): needs speeds, or step_seconds above 0")
-    speeds = pace.speeds if pace.speeds is not None else [1.0 / s for s in seconds]
+    speeds = pace.speeds
+    if speeds is None:
+        if min(seconds) <= 0.0:
+            raise RefusalError(f"Simulation(pace={pace!r}): needs speeds, or step_seconds above 0")
+        speeds = [1.0 / each for each in seconds]
     if len(speeds) != len(seconds):
         raise RefusalError(f"Simulation(pace={pace!r}): must have {len(seconds)} speeds, one per rank")
     return [pace.of(v, max(speeds)) for v in speeds]
@@ -187,4 +200,9 @@ def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:
 
 def _lr_of(optimizer: Optimizer, replica: Replica) -> Callable[[str], float]:
     places = {id(p): k for k, group in enumerate(optimizer.param_groups) for p in group["params"]}
-    return lambda name: float(optimizer.param_groups[places.get(id(replica.get(name)), 0)]["lr"])
+
+    def lr(name: str) -> float:
+        group = places.get(id(replica.get(name)), 0)
+        return float(optimizer.param_groups[group]["lr"])
+
+    return lr

@@ -6,12 +6,13 @@ import copy
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress import Identity
 from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
-from lightning_dopt.engine.flight import Buffers
+from lightning_dopt.engine.flight import BufferPool
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane
@@ -29,9 +30,10 @@ def over_all(sync: Sync) -> Sync:
 
 def in_two_levels(sync: Sync, world: World) -> bool:
     """Whether messages of this sync are averaged inside sites first, and then between them."""
-    size, topology = sync.topology.site_size, sync.topology
-    plain = is_plain(sync.combine) and sync.transport == "auto" and world.links is None
-    return topology.complete and size is not None and 1 < size < world.size and plain
+    size = sync.topology.site_size
+    has_several_sites = size is not None and 1 < size < world.size
+    is_plain_mean = sync.topology.complete and is_plain(sync.combine)
+    return has_several_sites and is_plain_mean and sync.transport == "auto" and world.links is None
 
 
 def equal_in_site(plan: Plan, sync: Sync) -> bool:
@@ -71,66 +73,75 @@ class SiteChannel(Channel):
         self, sync: Sync, lane: Lane, world: World, seed: int, label: str, inside: World, between: Channel
     ) -> None:
         exact = over_all(sync)
-        exact.codec = Identity()  # links inside a site are fast; only `between` compresses
-        self.inside, self.between = inside, between
+        # Links inside a site are fast; only `between` compresses.
+        exact.codec = Identity()
+        self.inside = inside
+        self.between = between
         super().__init__(exact, lane, world, seed, label)
         self._buffers = self.transfers.buffers
         self.lossy = not sync.codec.exact
-        self.encoder, self.memory, self.state, self.transfers = (
-            between.encoder, between.memory, between.state, between.transfers,
-        )  # fmt: skip
+        self.encoder = between.encoder
+        self.memory = between.memory
+        self.state = between.state
+        self.transfers = between.transfers
         self._set_transport(between.transport, between.reason)
-        self.overwrites, self.waits_its_turn = sync.combine.in_place, False
+        self.overwrites = sync.combine.in_place
+        self.sends_serially = False
 
+    @override
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
-        """See :meth:`Channel.mix`."""
         if wire.need_own:
             if self.lossy:
                 raise RefusalError(
                     f"sync '{self.label}': a component needs this rank's message, but sites send shares; use no codec"
                 )
             wire.own = message.clone()
-        label, length = f"{self.label}/site", self.between.lane.numel
+        label = f"{self.label}/site"
+        length = self.between.lane.numel
         total = yield self.inside.all_reduce(message, label)
         mine = total[self.inside.rank * length :][:length]
+        # The last share may be shorter, and is padded with zeros.
         share = torch.zeros(length, dtype=message.dtype, device=message.device)
         torch.mul(mine, 1.0 / self.inside.size, out=share[: len(mine)])
         flight = self.between.launch(share, wire.step, wire.round)
         mean = yield from flight.finish()
         shares = yield self.inside.all_gather(mean, label)
-        self.between.buffers.give_back(flight)  # only now: the gather has read `mean` from them
+        # `mean` may be one of these buffers, so they are free only after the gather.
+        self.between.buffers.give_back(flight)
         return message.copy_(shares.view(-1)[: len(message)])
 
     @property
-    def buffers(self) -> Buffers:
-        """See :attr:`Channel.buffers`. They hold whole messages; those of :attr:`between` hold shares."""
+    @override
+    def buffers(self) -> BufferPool:
+        """The pool for whole messages. That of :attr:`between` is for shares."""
         return self._buffers
 
     @property
+    @override
     def hops(self) -> int:
-        """See :attr:`Channel.hops`."""
         return self.between.hops + 2
 
+    @override
     def costs(self) -> tuple[int, int]:
-        """See :meth:`Channel.costs`; between sites."""
+        """Return the costs between the sites."""
         return self.between.costs()
 
-    def stow(self, storage: Storage) -> None:
-        """See :meth:`Channel.stow`."""
-        self.between.stow(storage)
+    @override
+    def set_storage(self, storage: Storage) -> None:
+        self.between.set_storage(storage)
 
+    @override
     def keep(self) -> None:
-        """See :meth:`Channel.keep`."""
         self.between.keep()
 
+    @override
     def undo(self) -> None:
-        """See :meth:`Channel.undo`."""
         self.between.undo()
 
+    @override
     def tensors(self) -> Tensors:
-        """See :meth:`Channel.tensors`."""
         return self.between.tensors()
 
+    @override
     def load(self, tensors: Tensors) -> None:
-        """See :meth:`Channel.load`."""
         self.between.load(tensors)

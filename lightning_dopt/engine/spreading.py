@@ -32,7 +32,8 @@ def spreader(plan: Plan, sync: Sync, size: int) -> Part | None:
 
     Rotations, low-rank factors, sketches and signs do; so does every lossy message of the weights themselves.
     """
-    if sync.outer is not None and not sync.outer.sharded:  # it does not treat each element by itself
+    # An outer optimizer that cannot be sharded does not treat each element by itself.
+    if sync.outer is not None and not sync.outer.sharded:
         return sync.outer
     if sync.codec.exact or any(isinstance(c, KeepsZeros) and c.keeps_zeros(size) for c in plan.corrections):
         return None
@@ -43,15 +44,23 @@ def spreader(plan: Plan, sync: Sync, size: int) -> Part | None:
 
 def _innermost(part: Part) -> Iterator[Compressor]:
     """Yield the compressors that a codec is made of."""
-    values = [v for value in part.arguments().values() for v in (value if isinstance(value, list | tuple) else [value])]
-    inner = [compressor for value in values if isinstance(value, Part) for compressor in _innermost(value)]
-    yield from inner or ([part] if isinstance(part, Compressor) else [])
+    inner: list[Compressor] = []
+    for argument in part.arguments().values():
+        values = argument if isinstance(argument, list | tuple) else [argument]
+        for value in values:
+            if isinstance(value, Part):
+                inner.extend(_innermost(value))
+    if inner:
+        yield from inner
+    elif isinstance(part, Compressor):
+        yield part
 
 
 def _fills_zeros(compressor: Compressor) -> bool:
     """Try a compressor on matrices with scattered zeros, so that custom ones need not declare anything."""
     generator = torch.Generator().manual_seed(0)
-    for share in (0.5, 0.998):  # in the second, one that selects the largest elements has to take zeros
+    # With the second share, a compressor that selects the largest elements has to take zeros.
+    for share in (0.5, 0.998):
         zeros = torch.rand(_PROBE, generator=generator, device="cpu") < share
         probe = torch.randn(_PROBE, generator=generator, device="cpu").masked_fill_(zeros, 0.0)
         if compressor.roundtrip(probe)[zeros].any():

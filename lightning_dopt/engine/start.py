@@ -28,8 +28,11 @@ def share_start(
     averaged: set[str] = set()
     for sync in plan:
         if sync.what.slot in ("parameters", "gradients"):
-            values = sync.what.slot == "parameters" and sync.signal == "value" and not sync.when.at_end
-            (averaged if values else sent).update(selected(sync, parameters))
+            averages_weights = sync.what.slot == "parameters" and sync.signal == "value" and not sync.when.at_end
+            if averages_weights:
+                averaged.update(selected(sync, parameters))
+            else:
+                sent.update(selected(sync, parameters))
     names = [name for name in parameters if name in sent and name not in averaged]
     tensors = [real(parameters[name].detach()) for name in names]
     if world.size == 1 or not tensors:
@@ -42,5 +45,7 @@ def share_start(
     for tensor in differing:
         # A world has no broadcast, so the other ranks add zeros.
         term = torch.zeros(tensor.shape, dtype=torch.promote_types(tensor.dtype, torch.float32), device=tensor.device)
-        tensor.copy_((yield world.all_reduce(term if world.rank else term.copy_(tensor), LABEL, overhead=True)))
+        if world.rank == 0:
+            term.copy_(tensor)
+        tensor.copy_((yield world.all_reduce(term, LABEL, overhead=True)))
     return bool(differing)

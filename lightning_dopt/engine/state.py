@@ -81,8 +81,10 @@ class EngineState:
     def all_runners(self) -> list[SyncRunner]:
         """The runners of all syncs, in the order of a checkpoint."""
         gradients = [g.runner for runners in self.gradients for g in runners]
-        extra = [self.buffer_runner] if self.buffer_runner is not None else []
-        return gradients + self.between + self.runners + extra
+        runners = gradients + self.between + self.runners
+        if self.buffer_runner is not None:
+            runners.append(self.buffer_runner)
+        return runners
 
     def state_dict(self) -> dict[str, Any]:
         """Everything that the plan keeps on this replica between steps: tensors and plain values (call :meth:`wait_pending` first).
@@ -91,7 +93,7 @@ class EngineState:
             Exception: the error of a check that an accelerator has completed since the last step; nothing is saved then.
         """
         _later.flush()
-        return {
+        state = {
             **stamp(plan=self.plan),
             "defaults": self._defaults,
             "began": self.began,
@@ -104,27 +106,42 @@ class EngineState:
             "ledger": self.world.ledger.state_dict(),
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
             "late": self._late_state(),
-            **({"zero_rates": sorted(self.zero_rates.names)} if self.zero_rates.names else {}),
-            **({"masked": sorted(self.masked)} if self.masked else {}),
-            **({"fitter": self.fitter.state_dict()} if self.fitter is not None else {}),
         }
+        if self.zero_rates.names:
+            state["zero_rates"] = sorted(self.zero_rates.names)
+        if self.masked:
+            state["masked"] = sorted(self.masked)
+        if self.fitter is not None:
+            state["fitter"] = self.fitter.state_dict()
+        return state
 
     def _late_state(self) -> dict[str, Any] | None:
         timing = self.world.leave_out
-        return (
-            None if timing is None else {"timing": timing.state_dict(self.world.now), "gradients": self.half.late.kept}
-        )
+        if timing is None:
+            return None
+        return {"timing": timing.state_dict(self.world.now), "gradients": self.half.late.kept}
+
+    def _load_late_state(self, late: dict[str, Any] | None) -> None:
+        timing = self.world.leave_out
+        if late is None or timing is None:
+            return
+        timing.load_state_dict(late["timing"], self.world.now)
+        self.half.late.kept = {
+            name: grad.to(self.half.parameters[name].device, copy=True) for name, grad in late["gradients"].items()
+        }
 
     def schedules(self) -> dict[str, Any]:
         """The part of the state that does not depend on the number of ranks: steps and rounds."""
-        return {
+        state = {
             "step": self.step,
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
             "began": self.began,
-            "rounds": {r.label: r.rounds for r in self.all_runners},
-            **({"rung": self.fitter.ladder.index} if self.fitter is not None else {}),
+            "rounds": {runner.label: runner.rounds for runner in self.all_runners},
         }
+        if self.fitter is not None:
+            state["rung"] = self.fitter.ladder.index
+        return state
 
     def load_schedules(self, state: dict[str, Any]) -> None:
         """Continue the schedules of :meth:`schedules`, with anchors taken from the parameters as they are now."""
@@ -140,7 +157,7 @@ class EngineState:
             self.fitter.restart(self.step, state.get("rung", 0))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
-            runner.stale = runner.refers and runner.sync.when.begins > self.step
+            runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue exactly where :meth:`state_dict` was taken, by this or an earlier version.
@@ -152,7 +169,9 @@ class EngineState:
             ValueError: the state belongs to another plan, or a newer version has written it.
         """
         state = formats.migrated("engine", state)
-        if (place := self._follow(state)) is not None:  # first, since it may build the runners again
+        # This comes first, since it may build the runners again.
+        place = self._follow(state)
+        if place is not None:
             raise RefusalError(
                 f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
             )
@@ -162,15 +181,19 @@ class EngineState:
                 "on_lost_peer, patience and leave_out"
             )
         if self.fitter is not None:
+            # The rung decides the codecs of the channels, which are loaded below.
             self.fitter.load_state_dict(state["fitter"])
+        # The lanes and the fitter share this set, so it is changed in place.
         self.masked.update(state.get("masked", ()))
         resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
-        self.step, self._begun = int(state["step"]), bool(state["begun"])
+        self.step = int(state["step"])
+        self._begun = bool(state["begun"])
         self._load_ends(state["ends"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):
             runner.load_state_dict(saved)
-            if saved["stale"] is None:  # not stored
-                runner.stale = runner.refers and runner.sync.when.begins > self.step
+            # An earlier format did not store it.
+            if saved["stale"] is None:
+                runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
         for correction, tensors in zip(self.corrections, state["corrections"], strict=True):
             for name, tensor in correction.state().items():
                 tensor.copy_(tensors[name])
@@ -178,12 +201,7 @@ class EngineState:
         if self.world.clock is not None and state["clock"] is not None:
             self.world.clock.load_state_dict(state["clock"])
         self.zero_rates.names = set(state.get("zero_rates", ()))
-        late = state.get("late")
-        if late is not None and self.world.leave_out is not None:
-            self.world.leave_out.load_state_dict(late["timing"], self.world.now)
-            self.half.late.kept = {
-                name: grad.to(self.half.parameters[name].device, copy=True) for name, grad in late["gradients"].items()
-            }
+        self._load_late_state(state.get("late"))
 
     def _follow(self, state: dict[str, Any]) -> str | None:
         """Run the plan of a state in the present format. If that is not the given one, return where they differ."""
@@ -198,25 +216,28 @@ class EngineState:
         return None
 
     def _continue_with(self, plan: Plan, version: int) -> None:
-        self._defaults = FORMAT if plan is self._given else version
-        if (plan is self._given) == (self.plan is self._given):
+        """Switch between the given plan and its form with the defaults of format ``version``, if ``plan`` is the other one."""
+        wants_given = plan is self._given
+        runs_given = self.plan is self._given
+        self._defaults = FORMAT if wants_given else version
+        if wants_given == runs_given:
             return
-        if plan is not self._given and self.world.rank == 0 and _algorithm(plan) != _algorithm(self._given):
+        if not wants_given and self.world.rank == 0 and _algorithm(plan) != _algorithm(self._given):
             defaults.say_continues(_algorithm(plan), _algorithm(self._given))
         self._replace_plan(plan)
 
     def _load_ends(self, ends: dict[str, int]) -> None:
         """Restore the ends of rounds. Their keys are texts of schedules, which may differ for equal schedules."""
-        schedules = [runner.sync.when for runner in self.runners]
-        self.schedule.ends = {
-            repr(when): end
-            for text, end in ends.items()
-            for when in schedules
-            if difference(parsed(text), when, "when") is None
-        }
+        self.schedule.ends = {}
+        for text, end in ends.items():
+            for runner in self.runners:
+                when = runner.sync.when
+                if difference(parsed(text), when, "when") is None:
+                    self.schedule.ends[repr(when)] = end
 
 
 def _algorithm(plan: Plan) -> str:
     """Describe a plan, with the one change of a default that its text does not show."""
-    in_sites = any(sync.topology.site_size is not None for sync in plan)
-    return f"{plan!r}{' with means in two levels' if in_sites else ''}"
+    if any(sync.topology.site_size is not None for sync in plan):
+        return f"{plan!r} with means in two levels"
+    return repr(plan)

@@ -28,8 +28,9 @@ class Storage:
 
     def kept(self, tensor: Tensor, narrow: bool = False) -> Tensor:
         """Return a tensor as it is kept, pinned if it comes from a CUDA device; itself if that changes nothing."""
-        dtype = self.dtype if narrow and self.dtype is not None else tensor.dtype
-        return self.placed(tensor, tensor.device, dtype)
+        if narrow:
+            return self.placed(tensor, tensor.device, self.dtype)
+        return self.placed(tensor, tensor.device)
 
     def placed(self, tensor: Tensor, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
         """Return a tensor where the state of parameters on ``device`` is kept."""

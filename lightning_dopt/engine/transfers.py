@@ -9,7 +9,7 @@ from torch import Tensor
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress.base import Rounds
 from lightning_dopt.compress.packing import Packing
-from lightning_dopt.engine.flight import Buffers
+from lightning_dopt.engine.flight import BufferPool
 from lightning_dopt.engine.received import Inspection
 from lightning_dopt.topology.base import Topology
 
@@ -25,9 +25,14 @@ class Transfers:
         buffers: Memory for what arrives.
     """
 
-    def __init__(self, world: World, topology: Topology, label: str, inspection: Inspection, buffers: Buffers) -> None:
-        self.world, self.topology, self.label = world, topology, label
-        self.inspection, self.buffers = inspection, buffers
+    def __init__(
+        self, world: World, topology: Topology, label: str, inspection: Inspection, buffers: BufferPool
+    ) -> None:
+        self.world = world
+        self.topology = topology
+        self.label = label
+        self.inspection = inspection
+        self.buffers = buffers
 
     def sum(self, part: Tensor) -> Comm[Tensor]:
         """The sum over all ranks, in place."""
@@ -48,15 +53,16 @@ class Transfers:
 
     def gather(self, payload: Tensor, packing: Packing | None) -> Comm[dict[int, Tensor]]:
         """The messages of all ranks."""
-        step = self.world.step  # that of the send; a delayed message is checked in a later step
+        # A checksum belongs to the step of the send, and a delayed message is checked in a later step.
+        step = self.world.step
         rows = yield self.world.gather_messages(
             self.inspection.add_checksum(payload, step), self.label, self.buffers.boxes
         )
         contributors = self.world.weights
-        got = {j: row for j, row in enumerate(rows) if contributors is None or j in contributors}
-        got = self.inspection.open(got, step)
-        self.inspection.check(got, dict.fromkeys(got, packing), step)
-        return got
+        received = {j: row for j, row in enumerate(rows) if contributors is None or j in contributors}
+        received = self.inspection.open(received, step)
+        self.inspection.check(received, dict.fromkeys(received, packing), step)
+        return received
 
     def from_neighbors(
         self, send: Mapping[int, Tensor], nbytes: int, round_: int, packing: Packing | None
@@ -65,10 +71,10 @@ class Transfers:
         world = self.world
         sources = self.topology.neighbors(world.size, world.rank, round_)
         connected = self.open(sources)
-        got = yield from self.swap(send, dict.fromkeys(connected, nbytes))
-        self.inspection.check(got, dict.fromkeys(got, packing), world.step)
+        received = yield from self.swap(send, dict.fromkeys(connected, nbytes))
+        self.inspection.check(received, dict.fromkeys(received, packing), world.step)
         world.ledger.skip(self.label, len(sources) - len(connected))
-        return got
+        return received
 
     def receivers(self, round_: int) -> list[int]:
         """The ranks that this one sends to in a round."""
@@ -77,22 +83,26 @@ class Transfers:
     def open(self, ranks: list[int]) -> list[int]:
         """Return the ranks to which links are neither lost nor resting; both ends of a link give the same answer."""
         links = self.world.links
-        return ranks if links is None else links.open(ranks, self.world.step)
+        if links is None:
+            return ranks
+        return links.open(ranks, self.world.step)
 
     def swap(self, send: Mapping[int, Tensor], receive: Mapping[int, int]) -> Comm[dict[int, Tensor]]:
         """Exchange bytes with other ranks, into memory that the next exchange uses again."""
-        step, inspection = self.world.step, self.inspection
-        whole = {id(t): inspection.add_checksum(t, step) for t in send.values()}  # one message may go to several
-        send = {j: whole[id(t)] for j, t in send.items()}
+        step = self.world.step
+        inspection = self.inspection
+        # One message may go to several ranks, which then share one copy.
+        with_checksums = {id(t): inspection.add_checksum(t, step) for t in send.values()}
+        send = {j: with_checksums[id(t)] for j, t in send.items()}
         lengths = {j: nbytes + inspection.nbytes for j, nbytes in receive.items()}
-        got = yield self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
-        return inspection.open(got, step)
+        received = yield self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
+        return inspection.open(received, step)
 
     def swap_checked(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], packings: Mapping[int, Packing | None]
     ) -> Comm[dict[int, Tensor]]:
         """:meth:`swap`, with the layout of each message that arrives."""
         step = self.world.step
-        got = yield from self.swap(send, receive)
-        self.inspection.check(got, packings, step)
-        return got
+        received = yield from self.swap(send, receive)
+        self.inspection.check(received, packings, step)
+        return received

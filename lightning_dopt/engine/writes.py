@@ -46,8 +46,9 @@ class Writes:
         self._last: Sample | None = None
         self._steps: deque[tuple[Sample, Sample]] = deque(maxlen=max(1, optimizers))
         self._round: tuple[Sample, Sample] | None = None
-        self._change: Tensor | None = None
-        self._quiet = ROUTINE - 3  # a constraint begins with the first steps
+        self._last_change: Tensor | None = None
+        # A constraint begins with the first steps.
+        self._quiet_steps = ROUTINE - 3
         self.written: Tensor | bool = False
         """Whether there was a write since :meth:`forget`; one boolean on the device, if samples had to be compared."""
 
@@ -66,29 +67,42 @@ class Writes:
 
     def compare(self) -> None:
         """Look for a write since the last call of this method, of :meth:`stepped` or of :meth:`synced`."""
-        versions, addresses = self._versions, self._addresses
+        versions = self._versions
+        addresses = self._addresses
         before, now = self._take()
         if before is None:
             return
         sudden = False
         if versions != self._versions or addresses is not self._addresses:
-            sudden, self._quiet = self._quiet >= ROUTINE, 0
-        if sudden and any(new == old + 1 for old, new in zip(versions, self._versions, strict=True)):
+            sudden = self._quiet_steps >= ROUTINE
+            self._quiet_steps = 0
+        if sudden and _has_single_operation(versions, self._versions):
             self.written = True
         elif not known_equal(now, before):
             self._judge(_distance(now, before), sudden)
 
     def _judge(self, change: Tensor, sudden: bool) -> None:
-        step = torch.stack([change.new_zeros(()), *(_distance(*pair) for pair in self._steps)]).max()
-        if sudden:
-            limit = SUDDEN * step
-        else:
-            limit = ONCE * step if self._change is None else (2 * self._change).clamp(ONCE * step, REPEATED * step)
-            limit = limit if self._round is None else limit + _distance(*self._round)
+        """Note a write if a change of the sample is too large. All values stay tensors, so that no device is waited for."""
         assert self._last is not None
-        # A change from NaN is a write; one to NaN is for the checks of the syncs to report.
-        self.written = ~(change <= limit) & values(self._last).isfinite().all() | self.written
-        self._change = torch.where(change > 0, change, 0.0 if self._change is None else self._change)
+        # A change from NaN is a write, which `change > limit` would miss. One to NaN is for the checks of the syncs to report.
+        is_large = ~(change <= self._limit(change, sudden))
+        is_finite = values(self._last).isfinite().all()
+        self.written = (is_large & is_finite) | self.written
+        previous = 0.0 if self._last_change is None else self._last_change
+        self._last_change = torch.where(change > 0, change, previous)
+
+    def _limit(self, change: Tensor, sudden: bool) -> Tensor:
+        """Return the largest change that is not a write."""
+        step_sizes = [_distance(before, after) for before, after in self._steps]
+        step = torch.stack([change.new_zeros(()), *step_sizes]).max()
+        if sudden:
+            return SUDDEN * step
+        limit = ONCE * step
+        if self._last_change is not None:
+            limit = (2 * self._last_change).clamp(limit, REPEATED * step)
+        if self._round is not None:
+            limit = limit + _distance(*self._round)
+        return limit
 
     def stepped(self) -> None:
         """Accept the changes of an optimizer step."""
@@ -96,18 +110,23 @@ class Writes:
         if before is not None:
             self._steps.append((before, now))
         self._round = None
-        self._quiet += 1
+        self._quiet_steps += 1
 
     def synced(self) -> None:
         """Accept the changes of a round."""
         before, now = self._take()
-        if before is not None:
-            self._round = (before if self._round is None else self._round[0], now)
+        if before is None:
+            return
+        if self._round is not None:
+            # Several rounds between two steps count as one.
+            before, _ = self._round
+        self._round = (before, now)
 
     def _take(self) -> tuple[Sample | None, Sample]:
         """Renew the counters and the sample, and return the sample before with the new one."""
         self._versions = list(map(_version, self._parameters))
-        before, self._last = self._last, self._sample()
+        before = self._last
+        self._last = self._sample()
         return before, self._last
 
     def _sample(self) -> Sample:
@@ -117,8 +136,15 @@ class Writes:
                 parts = [p.to_local() if hasattr(p, "to_local") else p for p in parts]
         addresses = list(map(Tensor.data_ptr, parts))
         if self._lines is None or addresses != self._addresses:
-            self._lines, self._addresses = Lines(parts), addresses  # the old lines are views of the old memory
+            # The old lines are views of the old memory.
+            self._lines = Lines(parts)
+            self._addresses = addresses
         return self._lines.take()
+
+
+def _has_single_operation(before: list[int], now: list[int]) -> bool:
+    """Return whether the version counter of some tensor shows exactly one in-place operation."""
+    return any(new == old + 1 for old, new in zip(before, now, strict=True))
 
 
 def _distance(one: Sample, other: Sample) -> Tensor:

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.spreading import may_spread
-from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of, of_parameters
 from lightning_dopt.sync.apply import Blocking
 
 
@@ -26,13 +26,19 @@ class ZeroRates:
     """
 
     def __init__(self, parameters: Mapping[str, Tensor], inner: InnerOptimizers, runners: Sequence[SyncRunner]) -> None:
-        self.parameters, self.inner = parameters, inner
-        self._runners = [runner for runner in runners if runner.sync.what.slot == "parameters"]
-        moves = any(may_spread(runner.sync) or runner.sync.outer is not None for runner in self._runners)
-        self.names: set[str] = inner.without_rate() if moves else set()
-        """The parameters with a rate of zero in all of those steps."""
-        self._equalizer = self._runners[0] if moves and _leaves_equal(self._runners) else None
+        self.parameters = parameters
+        self.inner = inner
+        self._runners = of_parameters(runners)
+        self.names: set[str] = set()
+        """The parameters with a learning rate of zero in all steps since their replicas were equal."""
+        self._equalizer: SyncRunner | None = None
+        """The sync that leaves all replicas equal, if there is one."""
         self._rounds = 0
+        may_move = any(may_spread(runner.sync) or runner.sync.outer is not None for runner in self._runners)
+        if may_move:
+            self.names = inner.without_rate()
+            if _leaves_equal(self._runners):
+                self._equalizer = self._runners[0]
 
     def stepped(self) -> None:
         """After each update of the optimizer, while there are :attr:`names`."""
@@ -56,13 +62,14 @@ class ZeroRates:
             self.names = self.inner.without_rate()
 
     def _reset_anchors(self, names: Iterable[str]) -> None:
-        for lane in (lane for runner in self._runners if not runner.packed for lane in runner.lanes):
+        for lane in lanes_of(runner for runner in self._runners if not runner.packed):
             if lane.anchor is None:
                 continue
             views = zip(lane.lane.fields, lane.lane.views(lane.anchor), lane.lane.views(lane.lane.live), strict=True)
             for field, anchor, live in views:
                 if field.name in names:
-                    anchor.copy_(live)  # or the next round would send the difference as a change
+                    # Otherwise the next round would send the difference as a change.
+                    anchor.copy_(live)
 
 
 def _leaves_equal(runners: Sequence[SyncRunner]) -> bool:

@@ -8,7 +8,7 @@ import torch
 from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import Engine, ErrorFeedback, Int8, Plan, Sync, TopK, plans
 from lightning_dopt.comm import process_group
-from lightning_dopt.engine.flight import Buffers
+from lightning_dopt.engine.flight import BufferPool
 from lightning_dopt.flat.slots import Field, Lane
 
 LENGTH = 2**20 + 5
@@ -22,7 +22,7 @@ def two_at_once(world):
     lane = Lane(torch.zeros(1), [Field("w", 0, torch.Size([1]))])
     payloads = [message(world.rank, turn) for turn in range(2)]
     with Allocations() as counted:
-        pending = [world.gather_messages(payload, "direct", Buffers(lane).boxes) for payload in payloads]
+        pending = [world.gather_messages(payload, "direct", BufferPool(lane).boxes) for payload in payloads]
         got = [each.wait() for each in reversed(pending)]
     for turn, rows in zip((1, 0), got, strict=True):
         assert torch.equal(torch.stack(rows), torch.stack([message(j, turn) for j in range(world.size)]))

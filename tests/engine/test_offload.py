@@ -11,7 +11,7 @@ import lightning_dopt as dopt
 from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import plans
 from lightning_dopt.comm.checksum import digest
-from lightning_dopt.engine import channel, storage
+from lightning_dopt.engine import exchange, storage
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.trainer_tools import Regressor, flat, regression
 from tests.support.wide_model import COPY, wide
@@ -37,7 +37,7 @@ def device():
 
 
 def runs(place):
-    storage.PART = channel.PART = 2**15
+    storage.PART = exchange.PART = 2**15
     digest(torch.zeros(8, dtype=torch.uint8, device=DEVICE))  # its table stays on the device
 
     def fit(plan, offload, callbacks=(), path=None):

@@ -7,14 +7,14 @@ import torch
 
 from benchmarks.engine.scale.allocations import Allocations
 from lightning_dopt import EF21, ErrorFeedback, Gradients, Int8, LowRank, Plan, Sync, TopK, plans
-from lightning_dopt.engine import channel, outer_step, storage
+from lightning_dopt.engine import exchange, outer_step, storage
 from lightning_dopt.engine.forecast import forecast
 from tests.support.outer_storage import SHAPES, outer_bytes, resumed, simulation, weights
 
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
-    for module in (storage, outer_step, channel):
+    for module in (storage, outer_step, exchange):
         monkeypatch.setattr(module, "PART", 256)
 
 

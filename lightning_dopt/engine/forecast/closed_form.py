@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import zip_longest
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -42,6 +43,15 @@ class ClosedForm:
     """Time of the slowest rank: its computation, and the part of its transfers that is not hidden behind it."""
 
 
+class _MessageCost(NamedTuple):
+    """The cost of one message, or of several equal ones."""
+
+    nbytes: Tensor | int
+    """Bytes sent, for each rank or as one number for all."""
+    seconds: list[float]
+    """Duration of each phase of the transfer."""
+
+
 def closed_form(
     plan: Plan, n: int, shapes: Shapes, link: Link | Sequence[Link], step_seconds: float | Sequence[float] = 0.0
 ) -> ClosedForm | None:
@@ -64,25 +74,38 @@ def closed_form(
         ``None`` where there is no simple formula: schedules without a fixed rate, unequal bytes of the ranks, codecs that are
         summed over several rounds, combines that send more than a message, neighbors with unequal links, sites.
     """
-    links = [link] if isinstance(link, Link) else one_per_rank("closed_form", link, n) or []
+    links = [link] if isinstance(link, Link) else one_per_rank("closed_form", link, n)
+    assert links is not None
     common = slowest(links)
     if not all(sync.topology.is_mean(n) for sync in plan) and any(each != links[0] for each in links):
         return None
-    step = float(step_seconds) if isinstance(step_seconds, (int, float)) else max(step_seconds)
+    if not isinstance(step_seconds, (int, float)):
+        step_seconds = max(step_seconds)
+    step = float(step_seconds)
     if plan.fit_link and n > 1:
         rung = settled(plan, n, shapes, common, step)
-        return None if rung is None else closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
-    nbytes, waiting, busy = torch.zeros(1, dtype=torch.float64), 0.0, 0.0
+        if rung is None:
+            return None
+        return closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
+    nbytes = torch.zeros(1, dtype=torch.float64)
+    waiting = 0.0
+    busy = 0.0
     for sync in plan:
         rate = sync.when.rate
-        messages = None if rate is None else _messages(sync, n, shapes, common)
-        if rate is None or messages is None:
+        if rate is None:
             return None
-        for sent, _ in messages:
-            nbytes = nbytes + rate * sent
-        phases = [sum(each) for each in zip_longest(*(spans for _, spans in messages), fillvalue=0.0)]
-        delay = round(1 / rate) if rate and sync.apply.at_next_send else sync.apply.delay
-        ends = [-(-delay * (k + 1) // len(phases)) for k in range(len(phases))]  # the steps at which ranks wait
+        messages = _messages(sync, n, shapes, common)
+        if messages is None:
+            return None
+        for message in messages:
+            nbytes = nbytes + rate * message.nbytes
+        by_phase = zip_longest(*(message.seconds for message in messages), fillvalue=0.0)
+        phases = [sum(seconds) for seconds in by_phase]
+        delay = sync.apply.delay
+        if rate and sync.apply.at_next_send:
+            delay = round(1 / rate)
+        # Ranks wait for the phases at these steps after the send.
+        ends = [-(-delay * (k + 1) // len(phases)) for k in range(len(phases))]
         for span, start, end in zip(phases, [0, *ends], ends, strict=False):
             waiting += rate * max(0.0, span - (end - start) * step)
         busy += rate * sum(phases)
@@ -102,30 +125,36 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
     """
     if not step_seconds:
         return RUNGS[0]
-    phases: dict[int, list[float]] = {}
+    slowest_phases: dict[int, list[float]] = {}
     for bits in BITS:
-        each = [_messages(sync, n, shapes, link) for sync in on_rung(plan, Rung(2, bits))]
-        if None in each:
-            return None
-        phases[bits] = max((spans for messages in each for _, spans in messages or ()), key=sum, default=[0.0])
-    samples = {bits: Sample(sum(spans) / bits, step_seconds, encoding) for bits, spans in phases.items()}
-    return next((rung for rung in RUNGS if excess(rung, samples[rung.bits], len(phases[rung.bits])) <= 0.0), RUNGS[-1])
+        durations = []
+        for sync in on_rung(plan, Rung(2, bits)):
+            messages = _messages(sync, n, shapes, link)
+            if messages is None:
+                return None
+            durations += [message.seconds for message in messages]
+        slowest_phases[bits] = max(durations, key=sum, default=[0.0])
+    for rung in RUNGS:
+        phases = slowest_phases[rung.bits]
+        times = Sample(sum(phases) / rung.bits, step_seconds, encoding)
+        if excess(rung, times, hops=len(phases)) <= 0.0:
+            return rung
+    return RUNGS[-1]
 
 
 def on_rung(plan: Plan, rung: Rung) -> Plan:
     """Return a plan with ``fit_link`` as it runs on a rung, with fragments of about the same sizes."""
-    last, period = plan.syncs[-1], FRAGMENTS * rung.turn
+    last = plan.syncs[-1]
+    period = FRAGMENTS * rung.turn
     common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.overlap, last.apply.merge)}
-    turns = [
-        Sync(
-            **common | {"when": Every(period, p * rung.turn), "what": Fragment(p, FRAGMENTS, "balanced", optional=True)}
-        )
-        for p in range(FRAGMENTS)
-    ]
-    return Plan([*(sync for sync in plan if sync.what.slot == "gradients"), *turns])
+    syncs = [sync for sync in plan if sync.what.slot == "gradients"]
+    for k in range(FRAGMENTS):
+        own = {"when": Every(period, k * rung.turn), "what": Fragment(k, FRAGMENTS, "balanced", optional=True)}
+        syncs.append(Sync(**common | own))
+    return Plan(syncs)
 
 
-def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[Tensor | int, list[float]]] | None:
+def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[_MessageCost] | None:
     """The messages of one round: the bytes that each rank sends, and the seconds of each phase of the transfer."""
     if n == 1 or sync.what.slot == "buffers":
         return []
@@ -137,44 +166,51 @@ def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[tuple[Tens
     flat = FlatTensors({name: torch.empty(tuple(shapes[name]), device="meta") for name in names})
     parts = [part for lane in flat.select(names) for part in buckets(lane, sync.what.bucket_mb * 1e6)]
     found = []
-    for fields, count in Counter(tuple(tuple(field.shape) for field in part.fields) for part in parts).items():
-        message = _message(sync, n, fields, link)
+    # Buckets with equal shapes have equal costs, which are computed once.
+    layouts = Counter(tuple(tuple(field.shape) for field in part.fields) for part in parts)
+    for layout, count in layouts.items():
+        message = _message(sync, n, layout, link)
         if message is None:
             return None
-        sent, spans = message
-        found.append((count * sent, [count * span for span in spans]))
+        found.append(_MessageCost(count * message.nbytes, [count * seconds for seconds in message.seconds]))
     return found
 
 
-def _message(sync: Sync, n: int, shapes: tuple[Shape, ...], link: Link) -> tuple[Tensor | int, list[float]] | None:
+def _message(sync: Sync, n: int, shapes: tuple[Shape, ...], link: Link) -> _MessageCost | None:
     """One message of tensors with these shapes; ``None`` where there is no simple formula."""
     codec, _ = as_compressor(sync.codec)
     nbytes = Packing(codec.parts(shapes), shapes).nbytes
     if not sync.topology.is_mean(n):
         degree = _degree(sync.topology, n)
-        return None if degree is None else (nbytes * degree, [link.exchange(nbytes * degree)])
-    way = sync.transport
+        if degree is None:
+            return None
+        return _MessageCost(nbytes * degree, [link.exchange(nbytes * degree)])
+    way: str = sync.transport
     if way == "auto" and sums(sync.codec, sync.combine):
         way = "all_reduce"
     if way == "auto":
         dense = 4 * sum(map(math.prod, shapes))
         phases = int(_loads(sync.codec, sync.combine, shapes, n).sum(1).max())
         each = {"all_gather": all_gather_bytes(nbytes, n), "two_phase": phases}
-        way = choose(way, sync.codec, sync.combine, n, dense, each, link)[0]  # type: ignore[assignment]
+        way, _ = choose("auto", sync.codec, sync.combine, n, dense, each, link)
     if way == "all_reduce":
-        whole = codec.exact  # others are summed in several parts
-        return (all_reduce_bytes(nbytes, n), [link.all_reduce(nbytes, n)]) if whole else None
+        # Lossy messages are summed in several parts.
+        if not codec.exact:
+            return None
+        return _MessageCost(all_reduce_bytes(nbytes, n), [link.all_reduce(nbytes, n)])
     if way == "all_gather":
-        return all_gather_bytes(nbytes, n), [link.all_gather(nbytes, n)]
+        return _MessageCost(all_gather_bytes(nbytes, n), [link.all_gather(nbytes, n)])
     loads = _loads(sync.codec, sync.combine, shapes, n)
-    return loads.sum(1), [link.exchange(int(loads.max()))] * 2
+    seconds = link.exchange(int(loads.max()))
+    return _MessageCost(loads.sum(1), [seconds, seconds])
 
 
 @lru_cache(maxsize=16)  # plans that differ in their schedules have the same messages
 def _loads(codec: Codec, combine: Combine, shapes: tuple[Shape, ...], n: int) -> Tensor:
     """The bytes that each rank sends in each of two phases, of shape (n, 2)."""
     like = torch.empty(sum(map(math.prod, shapes)), device="meta")
-    phases = TwoPhase(codec, as_compressor(codec)[0].parts(shapes), shapes, like, n, 0, results=combine.results)
+    compressor, _ = as_compressor(codec)
+    phases = TwoPhase(codec, compressor.parts(shapes), shapes, like, n, 0, results=combine.results)
     return torch.tensor(phases.loads, dtype=torch.float64)
 
 
@@ -184,4 +220,6 @@ def _degree(topology: Topology, n: int) -> int | None:
     if any(len(topology.receivers(n, rank, 0)) != degree for rank in range(n)):
         return None
     rounds = range(min(topology.period(n) or 4, _ROUNDS))
-    return degree if all(len(topology.receivers(n, 0, round_)) == degree for round_ in rounds) else None
+    if all(len(topology.receivers(n, 0, round_)) == degree for round_ in rounds):
+        return degree
+    return None

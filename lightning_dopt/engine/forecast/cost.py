@@ -82,7 +82,7 @@ class Forecast:
 
     def sync_bytes(self, label: str) -> int:
         """Payload bytes of the busiest rank for one sync."""
-        return max(ledger.entries[label].bytes if label in ledger.entries else 0 for ledger in self.ledgers)
+        return max((ledger.entries[label].bytes for ledger in self.ledgers if label in ledger.entries), default=0)
 
 
 def forecast(
@@ -139,47 +139,26 @@ def forecast(
     world.counts_inside_sites = inside_sites
     named = {name: torch.empty(tuple(shape), dtype=dtype, device=META) for name, shape in parameters.items()}
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
-    memory, peak = engine.memory(), 0
+    memory = engine.memory()
     means = Means(engine, one_per_rank("forecast", link, n) or [Link()], crossing=not inside_sites)
-    start = between = 0.0
-    avoids_mean = False
+
+    run = _DryRun(engine, world, means, may_avoid_mean=evaluate == "auto")
     for step in range(1, steps + 1):
-        rounds = engine.rounds()
-        before = [rank.ledger.bytes for rank in world.ranks]
-        world.run(engine.before_step())
-        world.run(engine.perturb())
-        world.compute(each)
-        world.run(engine.on_gradients())
-        world.run(engine.after_step())
-        peak = max(peak, world.most_since(before))
-        if engine.fitter is not None and engine.fitter.turns <= 2:  # the first message, by which the link is timed
-            start = _waited(world, means)
-        validated = validate_every > 0 and step % validate_every == 0
-        if validated or step == steps:
-            avoids_mean = avoids_mean or (evaluate == "auto" and mean_is_costly(engine))
-        if validated:
-            waited = _waited(world, means)
-            if avoids_mean:
-                world.run(engine.wait_pending())
-            else:
-                means.add(differing(engine, rounds))
-            between += _waited(world, means) - waited
-    before = [rank.ledger.bytes for rank in world.ranks]
-    waited = _waited(world, means)
-    if avoids_mean and not plan.last_round:
-        world.run(engine.wait_pending())
-        means.add_compressed()
-    else:
-        not_averaged = changed_at_end(engine) if validated else set(named)  # a last validation leaves its mean
-        world.run(engine.finish())
-        means.add((differing(engine, rounds) & not_averaged) - closed(engine))
-    ranks = world.ranks if len(world.ranks) == n else world.ranks * n
+        run.step(each)
+        if validate_every > 0 and step % validate_every == 0:
+            run.validate()
+    run.finish()
+
+    ranks = world.ranks
+    if len(ranks) < n:
+        # All ranks were equal, and one stood for them.
+        ranks = ranks * n
     return Forecast(
         n=n,
         steps=steps,
         ledgers=tuple(rank.ledger for rank in ranks),
         rounds=engine.rounds(),
-        peak_step_bytes=max(peak, world.most_since(before)),
+        peak_step_bytes=run.peak_step_bytes,
         seconds=max(rank.clock.now for rank in ranks),
         stall_s=max(rank.clock.stall_s for rank in ranks),
         replanned=engine.replanned(),
@@ -190,13 +169,80 @@ def forecast(
         mean_seconds=means.seconds,
         rung=engine.fitter.rung if engine.fitter is not None else None,
         offloaded=engine.offloaded(),
-        pauses={"start": start, "validations and checkpoints": between, "end": _waited(world, means) - waited},
+        pauses=run.pauses,
     )
 
 
-def _waited(world: AllRanks, means: Means) -> float:
-    """Return the seconds that the slowest rank has waited so far."""
-    return min(rank.clock.stall_s for rank in world.ranks) + means.seconds
+class _DryRun:
+    """Takes the steps of a forecast as a strategy would, and notes the busiest step and the pauses."""
+
+    def __init__(self, engine: SizedEngine, world: AllRanks, means: Means, may_avoid_mean: bool) -> None:
+        self.engine = engine
+        self.world = world
+        self.means = means
+        self.peak_step_bytes = 0
+        self.pauses = {"start": 0.0, "validations and checkpoints": 0.0, "end": 0.0}
+        self._may_avoid_mean = may_avoid_mean
+        self._mean_was_costly = False
+        self._rounds_before_step: dict[str, int] = {}
+        self._just_validated = False
+
+    def step(self, seconds: list[float]) -> None:
+        """Take one optimizer step, in which the ranks compute for ``seconds``."""
+        engine = self.engine
+        world = self.world
+        self._just_validated = False
+        self._rounds_before_step = engine.rounds()
+        bytes_before = [rank.ledger.bytes for rank in world.ranks]
+        world.run(engine.before_step())
+        world.run(engine.perturb())
+        world.compute(seconds)
+        world.run(engine.on_gradients())
+        world.run(engine.after_step())
+        self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
+        # Ranks wait for the first fragment, by which the link is timed, before they send the second.
+        if engine.fitter is not None and engine.fitter.turns <= 2:
+            self.pauses["start"] = self._waited()
+
+    def validate(self) -> None:
+        """Count the communication of a validation or a checkpoint."""
+        waited = self._waited()
+        if self._avoids_mean():
+            self.world.run(self.engine.wait_pending())
+        else:
+            self.means.add(differing(self.engine, self._rounds_before_step))
+        self.pauses["validations and checkpoints"] += self._waited() - waited
+        self._just_validated = True
+
+    def finish(self) -> None:
+        """Count the last rounds and the final mean."""
+        engine = self.engine
+        world = self.world
+        bytes_before = [rank.ledger.bytes for rank in world.ranks]
+        waited = self._waited()
+        if self._avoids_mean() and not engine.plan.last_round:
+            world.run(engine.wait_pending())
+            self.means.add_compressed()
+        else:
+            needs_mean = set(engine.parameters)
+            if self._just_validated:
+                # The mean of that validation is still valid for parameters that do not change any more.
+                needs_mean = changed_at_end(engine)
+            world.run(engine.finish())
+            needs_mean &= differing(engine, self._rounds_before_step)
+            self.means.add(needs_mean - closed(engine))
+        self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
+        self.pauses["end"] = self._waited() - waited
+
+    def _avoids_mean(self) -> bool:
+        """Return whether the shared model replaces the mean. Once it has, it does so for the rest of the run."""
+        if self._may_avoid_mean and not self._mean_was_costly:
+            self._mean_was_costly = mean_is_costly(self.engine)
+        return self._mean_was_costly
+
+    def _waited(self) -> float:
+        """Return the seconds that the slowest rank has waited so far."""
+        return min(rank.clock.stall_s for rank in self.world.ranks) + self.means.seconds
 
 
 def square_layers(count: int, width: int = 512) -> dict[str, tuple[int, ...]]:

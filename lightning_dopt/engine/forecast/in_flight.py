@@ -14,6 +14,7 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import PART
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.flat.slots import Lane
 from lightning_dopt.outer.newton_schulz import scratch
 from lightning_dopt.sync.transport import is_plain
 
@@ -36,27 +37,33 @@ class Need:
     freed: int = 0
 
 
-def in_flight(runners: Sequence[SyncRunner], in_turns: bool = False) -> int:
+def in_flight(runners: Sequence[SyncRunner], one_at_a_time: bool = False) -> int:
     """Return the peak over a run. Rounds of different syncs count together only if they can be in flight together.
 
     Args:
         runners: Those of all syncs.
-        in_turns: Whether each fragment is applied before the next is sent.
+        one_at_a_time: Whether each fragment is applied before the next is sent.
     """
     needs = [(runner, _of_runner(runner)) for runner in runners if runner.lanes]
     peaks = [0]
     for k, (runner, need) in enumerate(needs):
-        others = sum(_meanwhile(other, theirs, runner, in_turns) for other, theirs in needs if other is not runner)
-        peaks.append(need.held + need.brief + others + (_last_answer(needs[k - 1][0], runner) if k else 0))
+        others = sum(_meanwhile(other, theirs, runner, one_at_a_time) for other, theirs in needs if other is not runner)
+        peak = need.held + need.brief + others
+        if k > 0:
+            previous, _ = needs[k - 1]
+            peak += _last_answer(previous, runner)
+        peaks.append(peak)
     return max(peaks)
 
 
-def _meanwhile(other: SyncRunner, need: Need, runner: SyncRunner, in_turns: bool) -> int:
+def _meanwhile(other: SyncRunner, need: Need, runner: SyncRunner, one_at_a_time: bool) -> int:
     """Bytes that ``other`` holds when ``runner`` sends."""
-    fragments = in_turns and other.sync.what.slot == runner.sync.what.slot
+    fragments = one_at_a_time and other.sync.what.slot == runner.sync.what.slot
     if _overlaps(other, runner) and not fragments:
         return need.held
-    return need.held - need.freed if all(lane.channel.buffers.keeps for lane in other.lanes) else 0
+    if all(lane.channel.buffers.keeps for lane in other.lanes):
+        return need.held - need.freed
+    return 0
 
 
 def _last_answer(before: SyncRunner, runner: SyncRunner) -> int:
@@ -65,25 +72,30 @@ def _last_answer(before: SyncRunner, runner: SyncRunner) -> int:
     if before.sync.when != runner.sync.when or lane.channel.buffers.keeps or _overlaps(before, runner):
         return 0
     if lane.channel.sums:
-        return 0 if lane.lends else lane.channel.nbytes
+        if lane.uses_live_buffer:
+            return 0
+        return lane.channel.nbytes
     return _received(lane.channel)
 
 
 def _overlaps(other: SyncRunner, runner: SyncRunner) -> bool:
     """Whether a round of ``other`` is in flight when ``runner`` sends."""
-    when, apply = other.sync.when, other.sync.apply
+    when = other.sync.when
+    apply = other.sync.apply
     if apply.at_next_send:
         return True
     period = when.period
     if not apply.delay or period is None or period != runner.sync.when.period:
         return apply.delay > 0
-    return (int(getattr(runner.sync.when, "offset", 0)) - int(getattr(when, "offset", 0))) % period <= apply.delay
+    steps_after_other = int(getattr(runner.sync.when, "offset", 0)) - int(getattr(when, "offset", 0))
+    return steps_after_other % period <= apply.delay
 
 
 def _of_runner(runner: SyncRunner) -> Need:
     needs = [_of_lane(lane) for lane in runner.lanes]
     brief = max(need.brief for need in needs)
-    if runner.sync.what.slot == "gradients" and len(runner.lanes) > 1:  # backward computes the next gradient meanwhile
+    # Backward computes the next gradient meanwhile.
+    if runner.sync.what.slot == "gradients" and len(runner.lanes) > 1:
         brief = max(brief, *(_largest(lane) for lane in runner.lanes))
     return Need(sum(need.held for need in needs), brief, sum(need.freed for need in needs))
 
@@ -93,71 +105,165 @@ def _largest(lane: LaneRunner) -> int:
     return max((field.numel for field in lane.lane.fields), default=0) * lane.lane.message_dtype.itemsize
 
 
+def _vector(lane: Lane) -> int:
+    """Bytes of an uncompressed message."""
+    return lane.numel * lane.message_dtype.itemsize
+
+
 def _of_lane(lane: LaneRunner) -> Need:
-    sync, vector = lane.sync, lane.lane.numel * lane.lane.message_dtype.itemsize
-    own = sync.apply.needs_own or any(correction.needs_own for correction in lane.corrections)
+    sync = lane.sync
+    vector = _vector(lane.lane)
+    itemsize = lane.lane.message_dtype.itemsize
     phases = [_of_channel(lane.channel.at(round_)) for round_ in (0, LONG_RUN)]
     exchange = max(phases, key=lambda need: need.held + need.brief)
-    held = vector * ((not lane.lends) + own) + lane.lane.live.nbytes * lane.copies_live
-    if sync.apply.at_next_send:  # the round before has ended, and is applied after this one is sent
+
+    held = 0
+    if not lane.uses_live_buffer:
+        held += vector
+    if sync.apply.needs_own or any(correction.needs_own for correction in lane.corrections):
+        held += vector
+    if lane.copies_live:
+        held += lane.lane.live.nbytes
+    if sync.apply.at_next_send:
+        # The previous round is applied only after this one is sent.
         held *= 2
-    outer = 0
-    if sync.outer is not None:  # optimizers have temporaries like one tensor; decompositions have several, in float64
-        outer = _largest(lane)
-        sgd = sync.outer.as_sgd()
-        copies = sgd is None or (sgd[2] and sync.signal == "delta" and not lane.owns_results)
-        outer *= int(copies) if sync.outer.sharded else 8
-    pulled = min(vector, PART * lane.lane.message_dtype.itemsize) if lane.pull != 1.0 else 0
-    shapes = [field.shape for field in lane.lane.fields] if sync.isotropic else []
-    levelled = scratch(shapes) * lane.lane.message_dtype.itemsize
-    corrected = 0
-    if lane.corrections:  # they work tensor by tensor; a merge may not overwrite what they read
-        vectors = max(sync.apply.merge.needs_sent, *(correction.temporaries for correction in lane.corrections))
-        corrected = max(vectors * vector, _largest(lane))
-    return Need(held + exchange.held, max(exchange.brief, outer, pulled, corrected, levelled), exchange.freed)
+
+    # These temporaries exist one after the other, so only the largest counts.
+    brief = [exchange.brief, _of_outer_step(lane), _of_corrections(lane)]
+    if lane.pull != 1.0:
+        brief.append(min(vector, PART * itemsize))
+    if sync.isotropic:
+        brief.append(scratch([field.shape for field in lane.lane.fields]) * itemsize)
+    return Need(held + exchange.held, max(brief), exchange.freed)
+
+
+def _of_outer_step(lane: LaneRunner) -> int:
+    """Bytes of the temporaries of the outer optimizer, which steps one tensor at a time."""
+    outer = lane.sync.outer
+    if outer is None:
+        return 0
+    if not outer.sharded:
+        # A decomposition has several temporaries, in float64.
+        return 8 * _largest(lane)
+    sgd = outer.as_sgd()
+    if sgd is None:
+        return _largest(lane)
+    _, _, nesterov = sgd
+    if nesterov and lane.sync.signal == "delta" and not lane.owns_results:
+        return _largest(lane)
+    return 0
+
+
+def _of_corrections(lane: LaneRunner) -> int:
+    """Bytes of the temporaries of corrections: one tensor, unless they need whole vectors."""
+    if not lane.corrections:
+        return 0
+    vectors = max(correction.temporaries for correction in lane.corrections)
+    if lane.sync.apply.merge.needs_sent:
+        # The merge gets a copy of what the corrections read after it.
+        vectors = max(vectors, 1)
+    return max(vectors * _vector(lane.lane), _largest(lane))
 
 
 def _of_channel(channel: Channel) -> Need:
     """What the exchanges of a round and its combine rule need besides the message."""
-    combine, vector = channel.sync.combine, channel.lane.numel * channel.lane.message_dtype.itemsize
-    need = _of_exchange(channel) if combine.mixes else Need(brief=min(vector, 4 * TILE))
-    if type(combine).vectors is Combine.vectors:  # saves finding the neighbors
+    combine = channel.sync.combine
+    vector = _vector(channel.lane)
+    need = Need(brief=min(vector, 4 * TILE))
+    if combine.mixes:
+        need = _of_exchange(channel)
+    # The default rule keeps no vectors, so the neighbors need not be counted.
+    if type(combine).vectors is Combine.vectors:
         return need
     return replace(need, held=need.held + combine.vectors(_degree(channel)) * vector)
 
 
 def _of_exchange(channel: Channel) -> Need:
-    """What an exchange needs besides its message."""
-    vector = channel.lane.numel * channel.lane.message_dtype.itemsize
+    """Return what an exchange needs besides its message. This follows the allocations of ``MessageExchange``."""
     if isinstance(channel, SiteChannel):
-        between, share = _of_exchange(channel.between), vector // channel.inside.size
-        return Need(share + between.held, max(between.brief, vector))
-    memory, encoder, combine = channel.memory, channel.encoder, channel.sync.combine
-    bare = encoder.exact and memory is None
-    moves = memory is not None and memory.moved is not None and type(memory).sent is Memory.sent
-    if channel.world.size == 1 or (bare and channel.sums):
+        vector = _vector(channel.lane)
+        between = _of_exchange(channel.between)
+        return Need(vector // channel.inside.size + between.held, max(between.brief, vector))
+    if channel.world.size == 1:
         return Need()
     if channel.sums:
-        if not encoder.compressor.layerwise:
-            held = 2 * vector + (0 if encoder.exact else channel.nbytes)  # the own contribution, and the mean
-            return Need(held, vector if encoder.exact else vector // 4 + min(vector, 4 * TILE), held)
-        vectors = (not moves) + (memory is None or not channel.overwrites) + channel.sync.apply.overlaps
-        return Need(vectors * vector + channel.nbytes + (0 if _loads_in_place(memory) else vector))
-    in_place = channel.overwrites or (bare and is_plain(combine) and combine.linear and channel.lane.numel > PART)
-    vectors = (not in_place) + (memory is not None and memory.rereads and not moves and not channel.by_neighbor)
-    loaded = 0 if _loads_in_place(memory) else vector
-    if memory is not None and memory.relative:  # a decoded message, and the same completed
-        return Need(vectors * vector + _received(channel) + channel.nbytes, 2 * vector)
+        return _of_all_reduce(channel)
+    return _of_payloads(channel)
+
+
+def _of_all_reduce(channel: Channel) -> Need:
+    vector = _vector(channel.lane)
+    memory = channel.memory
+    encoder = channel.encoder
+    if encoder.exact and memory is None:
+        return Need()
+    if not encoder.compressor.layerwise:
+        # The two vectors are the own contribution and the mean.
+        held = 2 * vector
+        if encoder.exact:
+            return Need(held, brief=vector, freed=held)
+        held += channel.nbytes
+        return Need(held, brief=vector // 4 + min(vector, 4 * TILE), freed=held)
+
+    needs_own = not _updates_directly(memory)
+    needs_result = memory is None or not channel.overwrites
+    needs_value = not _loads_in_place(memory)
+    needs_copy_of_value = channel.sync.apply.overlaps
+    vectors = sum([needs_own, needs_result, needs_value, needs_copy_of_value])
+    return Need(vectors * vector + channel.nbytes)
+
+
+def _of_payloads(channel: Channel) -> Need:
+    """Return the need of an exchange in which a rank receives the payloads of others."""
+    vector = _vector(channel.lane)
+    memory = channel.memory
+    combine = channel.sync.combine
+    is_encoded = not channel.encoder.exact or memory is not None
+    sums_in_place = not is_encoded and is_plain(combine) and combine.linear and channel.lane.numel > PART
+    needs_result = not (channel.overwrites or sums_in_place)
+    needs_own = memory is not None and memory.rereads and not _updates_directly(memory) and not channel.by_neighbor
+    held = sum([needs_result, needs_own]) * vector + _received(channel)
+    if is_encoded:
+        held += channel.nbytes
+    if memory is not None and memory.relative:
+        # The two vectors are a decoded message before and after the memory completes it.
+        return Need(held, brief=2 * vector)
+    return Need(held, brief=max(_of_encoding(channel), _of_combining(channel)))
+
+
+def _of_encoding(channel: Channel) -> int:
+    """Bytes of the temporaries while a message is encoded."""
+    vector = _vector(channel.lane)
+    encoder = channel.encoder
+    nbytes = 0
+    if not _loads_in_place(channel.memory):
+        nbytes += vector
     bits = 8 * encoder.nbytes / max(1, channel.lane.numel)
-    narrow = encoder.compressor.every_element and 1.5 < bits < 6
-    codes = vector // 4 if narrow else 0  # a byte each, before they are packed; signs are packed at once
-    tiles = 0 if encoder.exact else min(vector, 4 * TILE) * (1 + (narrow or encoder.compressor.private))
-    rule = 0 if combine.linear else vector
-    if combine.by_coefficient:  # of one piece at a time: the result, a message, and two vectors of the rule
-        rule = 4 * channel.lane.message_dtype.itemsize * max(numel(piece.shape) for piece in encoder.packing.pieces)
-    return Need(
-        vectors * vector + _received(channel) + (0 if bare else channel.nbytes), max(loaded + codes + tiles, rule)
-    )
+    has_narrow_codes = encoder.compressor.every_element and 1.5 < bits < 6
+    if has_narrow_codes:
+        # Each code takes a byte until it is packed. Signs are packed at once.
+        nbytes += vector // 4
+    if not encoder.exact:
+        tiles = 2 if has_narrow_codes or encoder.compressor.private else 1
+        nbytes += tiles * min(vector, 4 * TILE)
+    return nbytes
+
+
+def _of_combining(channel: Channel) -> int:
+    """Bytes of the temporaries of the rule that combines the messages."""
+    combine = channel.sync.combine
+    if combine.by_coefficient:
+        # For one piece at a time, there are the result, a message, and two vectors of the rule.
+        largest_piece = max(numel(piece.shape) for piece in channel.encoder.packing.pieces)
+        return 4 * largest_piece * channel.lane.message_dtype.itemsize
+    if combine.linear:
+        return 0
+    return _vector(channel.lane)
+
+
+def _updates_directly(memory: Memory | None) -> bool:
+    """Whether the own message is decoded straight into a tensor of the memory."""
+    return memory is not None and memory.moved is not None and type(memory).sent is Memory.sent
 
 
 def _loads_in_place(memory: Memory | None) -> bool:
@@ -180,5 +286,8 @@ def _received(channel: Channel) -> int:
 def _degree(channel: Channel) -> int:
     """The most neighbors that a rank has."""
     n = channel.world.size
-    ranks = range(n) if n <= 64 else (0, 1, n - 1)
+    ranks: Sequence[int] = range(n)
+    if n > 64:
+        # In a large world, a few ranks stand for all.
+        ranks = (0, 1, n - 1)
     return max(len(channel.sync.topology.neighbors(n, rank, 0)) for rank in ranks)

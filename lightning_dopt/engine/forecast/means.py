@@ -12,6 +12,7 @@ from lightning_dopt.comm.link import Link
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.shared_model import compressed_bytes
+from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.apply import Blocking
 
@@ -26,25 +27,34 @@ def differing(engine: Engine, rounds_before: Mapping[str, int]) -> set[str]:
         rounds_before: The rounds of each sync before the last step.
     """
     n = engine.world.size
-    names = set(engine.parameters) if n > 1 else set()
+    if n == 1:
+        return set()
+    names = set(engine.parameters)
     for runner in engine.all_runners:
         sync = runner.sync
-        always = sync.what.slot == "gradients" and runner.rounds >= engine.step
-        now = sync.what.slot == "parameters" and runner.rounds > rounds_before[runner.label]
-        if (sync.topology.is_mean(n) or sync.topology.one_result) and (always or (now and sync.apply == Blocking())):
+        in_every_step = sync.what.slot == "gradients" and runner.rounds >= engine.step
+        just_sent = sync.what.slot == "parameters" and runner.rounds > rounds_before[runner.label]
+        just_replaced = just_sent and sync.apply == Blocking()
+        has_common_result = sync.topology.is_mean(n) or sync.topology.one_result
+        if has_common_result and (in_every_step or just_replaced):
             names.difference_update(selected(sync, engine.parameters))
     return names
 
 
 def changed_at_end(engine: Engine) -> set[str]:
     """Return the parameters that the end of training will change, by pending messages or a last sync."""
-    runners = [r for r in engine.runners if r.sync.when.at_end or any(lane.flights for lane in r.lanes)]
-    return {name for r in runners if r.sync.what.slot == "parameters" for name in selected(r.sync, engine.parameters)}
+    names: set[str] = set()
+    for runner in of_parameters(engine.runners):
+        if runner.sync.when.at_end or any(lane.flights for lane in runner.lanes):
+            names.update(selected(runner.sync, engine.parameters))
+    return names
 
 
 def closed(engine: Engine) -> set[str]:
     """Return the parameters that a last round makes equal on all ranks."""
-    syncs = [sync for sync in engine.plan if engine.plan.last_round and sync.what.slot == "parameters"]
+    if not engine.plan.last_round:
+        return set()
+    syncs = [sync for sync in engine.plan if sync.what.slot == "parameters"]
     return {name for sync in syncs for name in selected(sync, engine.parameters)}
 
 
@@ -61,8 +71,10 @@ class Means:
 
     def __init__(self, engine: Engine, links: Sequence[Link], crossing: bool = False) -> None:
         self._site = site_size(engine.plan)
-        self._senders = self._site if crossing else 1  # one rank of each site is the end of a ring there
-        self._engine, self._links = engine, links
+        # One rank of each site is the end of a ring there.
+        self._senders = self._site if crossing else 1
+        self._engine = engine
+        self._links = links
         self.bytes = 0
         self.seconds = 0.0
 
@@ -70,7 +82,8 @@ class Means:
         """Count one all-reduce of these parameters and the buffers, in float32 or wider."""
         if not names:
             return
-        engine, n = self._engine, self._engine.world.size
+        engine = self._engine
+        n = self._engine.world.size
         tensors = [*(engine.parameters[name] for name in names), engine.buffers.lane.live]
         nbytes = sum(tensor.numel() * max(4, tensor.element_size()) for tensor in tensors)
         self.bytes += all_reduce_bytes(nbytes, n) // self._senders

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, Pending
@@ -46,24 +47,28 @@ class SizedLane(LaneRunner):
         """The tensors to sum in this round, and the message for other transports."""
         channel = self.channel.at(round_)
         if channel not in self._loads:
-            sums = _summands(channel) if channel.sums and self.world.size > 1 else []
+            summands = []
+            if channel.sums and self.world.size > 1:
+                summands = _summands(channel)
             payload = torch.empty(channel.nbytes, dtype=torch.uint8, device=META)
-            self._loads[channel] = sums, payload
+            self._loads[channel] = (summands, payload)
         return self._loads[channel]
 
     def _round(self, round_: int) -> Comm[Tensor]:
         """Send and wait for everything in a round."""
-        topology, label = self.sync.topology, self.channel.label
+        topology = self.sync.topology
+        label = self.channel.label
         if self.world.size == 1:
             return _DONE
         if isinstance(self.channel, SiteChannel):
             yield from self._in_sites(self.channel, round_)
             return _DONE
         exchanges = self.channel.exchanges
-        channel, (sums, payload) = self.channel.at(round_), self._load(round_)
-        survey = self._survey(round_)
+        channel = self.channel.at(round_)
+        summands, payload = self._load(round_)
+        errors = self._measure_errors(round_)
         for exchange in range(round_ * exchanges, (round_ + 1) * exchanges):
-            for part in sums:
+            for part in summands:
                 yield self.world.all_reduce(part, label)
             if channel.transport == "two_phase":
                 yield self.world.chunks(channel.two_phase, 0, label)
@@ -72,19 +77,20 @@ class SizedLane(LaneRunner):
                 yield self.world.all_gather(payload, label)
             elif channel.transport == "neighbors":
                 yield self.world.gossip(payload.nbytes + self._extra_bytes(), topology, exchange, label)
-            if survey is not None:
-                yield survey
-                survey = None
+            if errors is not None:
+                yield errors
+                errors = None
         return _DONE
 
     def _in_sites(self, channel: SiteChannel, round_: int) -> Comm[None]:
         """Send everything that :meth:`SiteChannel.mix` sends."""
-        label, share = f"{channel.label}/site", channel.between.lane
+        label = f"{channel.label}/site"
+        share = channel.between.lane
         yield channel.inside.all_reduce(torch.empty(self.lane.numel, dtype=share.message_dtype, device=META), label)
         yield from SizedLane(self.sync, share, channel.between, [])._round(round_)
         yield channel.inside.all_gather(torch.empty(share.numel, dtype=share.message_dtype, device=META), label)
 
-    def _survey(self, round_: int) -> Pending | None:
+    def _measure_errors(self, round_: int) -> Pending | None:
         """Sum the errors by which a budget chooses again; the choice itself cannot be forecast."""
         allocation = self.channel.encoder.allocation
         if allocation is None or not allocation.budget.due(round_):
@@ -93,18 +99,20 @@ class SizedLane(LaneRunner):
 
     def _extra_bytes(self) -> int:
         """Bytes that the combine adds to each message; it adds none if its weights stay one."""
-        return self.sync.combine.extra_bytes if self.channel.state.combine else 0
+        if self.channel.state.combine:
+            return self.sync.combine.extra_bytes
+        return 0
 
+    @override
     def send(self, step: int, round_: int) -> None:
-        """See :meth:`LaneRunner.send`."""
         flight = Flight(self._round(round_), step)
         flight.hops = self.channel.at(round_).hops
         flight.start()
         self.flights.append(flight)
 
+    @override
     def apply(self, step: int) -> Comm[None]:
-        """See :meth:`LaneRunner.apply`."""
-        if not self.sync.apply.at_next_send or len(self.flights) == 2:
+        if self.awaited:
             yield from self._finish()
         self.last_step = step
 
@@ -113,8 +121,8 @@ class SizedLane(LaneRunner):
         if self.outer is not None and self.outer.site is not None:
             yield from self.outer.gather(self.outer.site)
 
+    @override
     def drain(self) -> Comm[None]:
-        """See :meth:`LaneRunner.drain`."""
         while self.flights:
             yield from self._finish()
 
@@ -122,7 +130,8 @@ class SizedLane(LaneRunner):
         """Bytes that this lane stores, by purpose."""
         channel = self.channel.at(LONG_RUN)
         if channel.sums:
-            _summands(channel)  # its warm starts
+            # This creates the codec's warm starts, which count as its memory.
+            _summands(channel)
         return {
             "anchors": _size(self.anchor),
             "outer optimizer": self._outer_state(),
@@ -131,8 +140,11 @@ class SizedLane(LaneRunner):
 
     def transports(self) -> dict[str, int]:
         """Bytes of one exchange by transport, with the one in use first; between sites, if there are any."""
-        outer = self.channel.between if isinstance(self.channel, SiteChannel) else self.channel
-        channel, n = outer.at(0), outer.world.size
+        channel = self.channel
+        if isinstance(channel, SiteChannel):
+            channel = channel.between
+        n = channel.world.size
+        channel = channel.at(0)
         if channel.transport == "neighbors":
             topology = self.sync.topology
             degree = max(len(topology.receivers(n, j, k)) for j in range(n) for k in range(topology.period(n) or 1))
@@ -141,21 +153,24 @@ class SizedLane(LaneRunner):
         if not may_relay(channel.sync.codec):
             del found["two_phase"]
         if sums(channel.sync.codec, channel.sync.combine):
-            found["all_reduce"] = sum(all_reduce_bytes(part.nbytes, n) for part in _summands(channel)) if n > 1 else 0
+            found["all_reduce"] = 0
+            if n > 1:
+                found["all_reduce"] = sum(all_reduce_bytes(part.nbytes, n) for part in _summands(channel))
         return {channel.transport: found.pop(channel.transport)} | found
 
     def _neighbor_copies(self) -> int:
         """Bytes of the copies that a memory stores for neighbors: two for each neighbor, on the rank with most neighbors."""
         if not self.channel.state.by_neighbor:
             return 0
-        n, topology = self.world.size, self.sync.topology
+        n = self.world.size
+        topology = self.sync.topology
         period = topology.period(n)
-        most = [n - 1] * 2 if period is None else [0, 0]
-        for rank in range(n if period is not None else 0):
-            for k, connected in enumerate((topology.receivers, topology.neighbors)):
-                ranks = {j for t in range(period or 0) for j in connected(n, rank, t)}
-                most[k] = max(most[k], len(ranks))
-        return sum(most) * self.lane.numel * self.lane.message_dtype.itemsize
+        if period is None:
+            # Without a period, every rank may become a neighbor.
+            copies = 2 * (n - 1)
+        else:
+            copies = _most_partners(topology.receivers, n, period) + _most_partners(topology.neighbors, n, period)
+        return copies * self.lane.numel * self.lane.message_dtype.itemsize
 
     def _outer_state(self) -> int:
         if self.outer is None:
@@ -167,21 +182,25 @@ class SizedLane(LaneRunner):
 class _NoCopy(FlatGradients):
     """Gradients without contents, which need no copies."""
 
+    @override
     def gather(self) -> None:
-        """See :meth:`FlatGradients.gather`."""
+        pass
 
+    @override
     def scatter(self, used: Sequence[bool] | None = None) -> None:
-        """See :meth:`FlatGradients.scatter`."""
+        pass
 
 
 class _SizedHalf(GradientHalf):
     """Gradients without contents."""
 
+    @override
     def refused(self, group: int, flags: Tensor) -> bool:
         """Assume that all gradients are finite."""
         return False
 
-    def used(self, gradients: Sequence[GradientRunner], told: Tensor | None) -> list[bool] | None:
+    @override
+    def used(self, gradients: Sequence[GradientRunner], received: Tensor | None) -> list[bool] | None:
         """Assume that all parameters have gradients."""
         return None
 
@@ -189,6 +208,7 @@ class _SizedHalf(GradientHalf):
 class _SizedDue(Due):
     """Decides which syncs are due without measuring distances."""
 
+    @override
     def measure(self, step: int) -> Comm[None]:
         """Assume that every schedule that measures needs a sync."""
         for runner in self.runners:
@@ -201,11 +221,14 @@ class _SizedDue(Due):
 class _SizedFitter(LinkFitter):
     """Follows the ladder by the virtual times of all ranks, which it knows without a message."""
 
+    @override
     def _busy_seconds(self) -> float:
         return max(rank.clock.now - rank.clock.stall_s for rank in cast(AllRanks, self.world).ranks)
 
+    @override
     def _maximum(self, values: list[float]) -> list[float]:
-        super()._maximum(values)  # for its bytes
+        # The all-reduce is started only to count its bytes.
+        super()._maximum(values)
         return values
 
 
@@ -216,9 +239,11 @@ class _SizedBuilder(Builder):
 class _SizedChecks(ParameterChecks):
     """Assume that parameters are finite and equal."""
 
+    @override
     def finite(self, lanes: Sequence[Lane], label: str, step: int, waits: bool = False) -> None:
-        """See :meth:`ParameterChecks.finite`."""
+        pass
 
+    @override
     def equal(self, lanes: Sequence[Lane], label: str, step: int) -> Comm[None]:
         """Send a digest of the same size."""
         yield self.world.all_reduce(torch.empty(self.world.size, 4, device=META), label, overhead=True)
@@ -242,16 +267,24 @@ class SizedEngine(Engine):
         buffers: dict[str, Tensor],
         lr: Callable[[int], float] | None,
     ) -> None:
+        def learning_rate(name: str) -> float:
+            if lr is None:
+                # Schedules that read the learning rate then have their shortest rounds.
+                return math.inf
+            return lr(self.step)
+
         super().__init__(
             plan,
             parameters,
             world,
             buffers,
-            lambda _: lr(self.step) if lr is not None else math.inf,
+            learning_rate,
             lambda name, _: torch.empty_like(parameters[name]),
             optimizers=[torch.optim.AdamW(list(parameters.values()))],  # for corrections that read options
         )
-        self._bound, self.corrections = self.corrections, []  # they send no bytes
+        # Corrections send no bytes, so they do not run. They are kept to count their memory.
+        self._bound = self.corrections
+        self.corrections = []
         self.half.corrections = []
         once = all(correction.passes == 1 for correction in self._bound)
         self._copies = sum(_gradient_copy(gradient, once) for gradient in self.gradients[0])
@@ -267,9 +300,9 @@ class SizedEngine(Engine):
         """Bytes of one exchange by sync and transport, with the one in use first."""
         found: dict[str, dict[str, int]] = {}
         for runner in self.all_runners:
-            each = [lane.transports() for lane in _lanes(runner)]
-            each.sort(key=lambda ways: -next(iter(ways.values())))
-            found[runner.label] = {way: sum(ways[way] for ways in each) for way in each[0]} if each else {}
+            by_lane = [lane.transports() for lane in _lanes(runner)]
+            largest = max(by_lane, key=_bytes_in_use, default={})
+            found[runner.label] = {way: sum(ways[way] for ways in by_lane) for way in largest}
         return found
 
     def reasons(self) -> dict[str, str]:
@@ -277,7 +310,7 @@ class SizedEngine(Engine):
         found = {}
         for runner in self.all_runners:
             if runner.lanes:
-                most = max(_lanes(runner), key=lambda lane: next(iter(lane.transports().values())))
+                most = max(_lanes(runner), key=lambda lane: _bytes_in_use(lane.transports()))
                 found[runner.label] = most.channel.at(0).reason
         return found
 
@@ -306,6 +339,18 @@ class SizedEngine(Engine):
         ]
         return sum(_size(lane.live) for lane in lanes if id(lane.live) not in kept)
 
+    def _undo_copies(self) -> int:
+        """Bytes of the copies to which channels return after a damaged message or a skipped step."""
+        may_skip = []
+        if self.half.on_nonfinite == "skip" and not self._bound:
+            may_skip = [gradient.runner for gradient in self.gradients[0]]
+        nbytes = 0
+        for runner in self.all_runners:
+            for lane in runner.lanes:
+                if lane.channel.checksum or runner in may_skip:
+                    nbytes += _size(lane.channel.state.kinds())
+        return nbytes
+
     def offloaded(self) -> int:
         """Bytes of :meth:`memory` that ``offload="auto"`` can move to the host."""
         lanes = [lane for lane in self.lanes if lane.sync.what.slot == "parameters"]
@@ -326,20 +371,30 @@ class SizedEngine(Engine):
         used["in flight"] = max(
             in_flight(self.all_runners, self.fitter is not None), self._moved_states(), self.masks.nbytes
         )
-        early = [g.runner for g in self.gradients[0]] if self.half.on_nonfinite == "skip" and not self._bound else []
-        used["kept for undo"] = sum(
-            sum(_size(state) for state in lane.channel.state.kinds().values())
-            for runner in self.all_runners
-            for lane in runner.lanes
-            if lane.channel.checksum or runner in early
-        )
+        used["kept for undo"] = self._undo_copies()
         return {purpose: nbytes for purpose, nbytes in used.items() if nbytes}
+
+
+def _bytes_in_use(transports: dict[str, int]) -> int:
+    """Return the bytes of the transport in use, which comes first."""
+    return next(iter(transports.values()))
+
+
+def _most_partners(partners: Callable[[int, int, int], list[int]], n: int, period: int) -> int:
+    """Return the most different ranks that ``partners(n, rank, round)`` gives one rank within a period."""
+    most = 0
+    for rank in range(n):
+        distinct = {j for round_ in range(period) for j in partners(n, rank, round_)}
+        most = max(most, len(distinct))
+    return most
 
 
 def _gradient_copy(gradient: GradientRunner, one_pass: bool) -> int:
     """Bytes of the buckets next to the gradients: only the largest, if gradients move into them during backward."""
     sizes = [sum(map(_size, copy.views)) for copy in gradient.copies]
-    return max(sizes) if gradient.adopts and one_pass else sum(sizes)
+    if gradient.adopts and one_pass:
+        return max(sizes)
+    return sum(sizes)
 
 
 def _lanes(runner: SyncRunner) -> list[SizedLane]:
@@ -365,4 +420,6 @@ def _size(value: Any) -> int:
     """Bytes of a tensor, or of all tensors in a dictionary."""
     if isinstance(value, dict):
         return sum(_size(v) for v in value.values())
-    return value.nbytes if isinstance(value, Tensor) else 0
+    if isinstance(value, Tensor):
+        return value.nbytes
+    return 0

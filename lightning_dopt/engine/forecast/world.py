@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes, all_reduce_bytes, flag_bytes
 from lightning_dopt.comm.link import Link, LinkClock, one_per_rank, slowest
@@ -30,27 +31,36 @@ class _Transfer(Pending):
     def __init__(
         self, world: AllRanks, label: str, began: list[float], seconds: list[float], sources: list[list[int]] | None
     ) -> None:
-        self.world, self.label, self.began, self.seconds, self.sources = world, label, began, seconds, sources
+        self.world = world
+        self.label = label
+        self.began = began
+        self.seconds = seconds
+        self.sources = sources
 
+    @override
     def wait(self) -> None:
-        """See :meth:`Pending.wait`."""
-        count = len(self.world.ranks)
-        began, seconds = (x if len(x) == count else x * count for x in (self.began, self.seconds))
-        uniform = self.world.uniform
-        if (travel := self.world.travel_of(self.label)) is not None:
+        world = self.world
+        began = world.per_rank(self.began)
+        seconds = world.per_rank(self.seconds)
+        travel = world.travel_of(self.label)
+        if travel is not None:
             travel.modelled += max(seconds)
-        latest: dict[int, tuple[float, float]] = {}  # ranks that wait for the same others share one list of them
-        for i, rank in enumerate(self.world.ranks):
-            ends = None if self.sources is None else self.sources[i]
-            if id(ends) not in latest:
-                latest[id(ends)] = _most(began, ends), 0.0 if uniform else _most(seconds, ends)
-            ready, span = latest[id(ends)]
-            rank.clock.wait(max(ready, began[i]) + max(span, seconds[i]))
+        # Ranks that wait for the same others share one list of them, so its maxima are computed once.
+        latest: dict[int, tuple[float, float]] = {}
+        for i, rank in enumerate(world.ranks):
+            sources = None if self.sources is None else self.sources[i]
+            if id(sources) not in latest:
+                longest = 0.0 if world.uniform else _most(seconds, sources)
+                latest[id(sources)] = (_most(began, sources), longest)
+            last_start, longest = latest[id(sources)]
+            rank.clock.wait(max(last_start, began[i]) + max(longest, seconds[i]))
 
 
 def _most(times: list[float], ranks: list[int] | None) -> float:
     """Return the largest time of some ranks; ``None`` means all."""
-    return max(times if ranks is None else map(times.__getitem__, ranks), default=0.0)
+    if ranks is None:
+        return max(times, default=0.0)
+    return max(map(times.__getitem__, ranks), default=0.0)
 
 
 class AllRanks(World):
@@ -61,19 +71,29 @@ class AllRanks(World):
     def __init__(self, size: int, link: Link | Sequence[Link] | None) -> None:
         super().__init__(0, size)
         known = one_per_rank("forecast", link, size)
-        self._common = slowest(known) if known is not None else None
-        self.uniform = known is None or all(each is known[0] or each == known[0] for each in known)
-        self._links = [known[0] if known is not None else Link()] if self.uniform or known is None else known
+        self._common: Link | None = None
+        self._links = [Link()]
+        self.uniform = True
+        """Whether all ranks have equal links, so that one stands for all."""
+        if known is not None:
+            self._common = slowest(known)
+            self.uniform = all(each is known[0] or each == known[0] for each in known)
+            self._links = known
+            if self.uniform:
+                self._links = known[:1]
         self.ranks = [_Rank(LinkClock(each)) for each in self._links]
         self._loads: dict[tuple[int, int], list[tuple[int, list[int]]]] = {}
 
     @property
+    @override
     def link(self) -> Link | None:
-        """See :attr:`World.link`; the slowest one, since all ranks must make the same choice."""
+        """The slowest link, since all ranks must make the same choice."""
         return self._common
 
-    def _of(self, rank: int) -> Link:
-        return self._links[0] if self.uniform else self._links[rank]
+    def _link_of(self, rank: int) -> Link:
+        if self.uniform:
+            return self._links[0]
+        return self._links[rank]
 
     def compute(self, seconds: list[float]) -> None:
         """Advance the clocks of all ranks by their time of computation."""
@@ -83,8 +103,14 @@ class AllRanks(World):
 
     def most_since(self, before: list[int]) -> int:
         """Largest number of bytes that a rank has sent since ``before``."""
-        start = before if len(before) == len(self.ranks) else before * len(self.ranks)
+        start = self.per_rank(before)
         return max(rank.ledger.bytes - old for rank, old in zip(self.ranks, start, strict=True))
+
+    def per_rank(self, values: list[T]) -> list[T]:
+        """Return one value for each of :attr:`ranks`. A single value that stood for all ranks is repeated."""
+        if len(values) == len(self.ranks):
+            return values
+        return values * len(self.ranks)
 
     def _spread(self, values: list[T]) -> list[T]:
         """Return one value per rank; the first difference between values splits the common rank into ``n``."""
@@ -92,7 +118,7 @@ class AllRanks(World):
             self.ranks = [deepcopy(self.ranks[0]) for _ in range(self.size)]
         if len(self.ranks) == 1:
             return values[:1]
-        return values if len(values) == self.size else values * self.size
+        return self.per_rank(values)
 
     def _start(
         self,
@@ -105,19 +131,20 @@ class AllRanks(World):
         loads = self._spread(list(zip(sent, seconds, strict=True)))
         began = []
         for rank, (nbytes, span) in zip(self.ranks, loads, strict=True):
-            rank.ledger.sent(label, 0 if overhead else nbytes, nbytes if overhead else 0)
+            rank.ledger.count(label, nbytes, overhead)
             began.append(rank.clock.post(span) - span)
-        alone = len(self.ranks) == 1
-        return _Transfer(self, label, began, [span for _, span in loads], None if alone else sources)
+        if len(self.ranks) == 1:
+            sources = None
+        return _Transfer(self, label, began, [span for _, span in loads], sources)
 
+    @override
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
-        """See :meth:`World.all_reduce`."""
         nbytes = tensor.nbytes
         seconds = [each.all_reduce(nbytes, self.size) for each in self._links]
         return self._start(label, [all_reduce_bytes(nbytes, self.size)] * len(seconds), seconds, overhead=overhead)
 
+    @override
     def all_gather(self, payload: Tensor, label: str) -> Pending:
-        """See :meth:`World.all_gather`."""
         nbytes = payload.nbytes
         seconds = [each.all_gather(nbytes, self.size) for each in self._links]
         return self._start(label, [all_gather_bytes(nbytes, self.size)] * len(seconds), seconds)
@@ -127,20 +154,20 @@ class AllRanks(World):
         loads = self._degrees(topology, round_)
         sent = [nbytes * out for out, _ in loads]
         most = [max(s, nbytes * len(sources)) for s, (_, sources) in zip(sent, loads, strict=True)]
-        seconds = [self._of(rank).exchange(each) for rank, each in enumerate(most)]
+        seconds = [self._link_of(rank).exchange(each) for rank, each in enumerate(most)]
         return self._start(label, sent, seconds, [sources for _, sources in loads])
 
-    def chunks(self, two_phase: TwoPhase, leg: int, label: str) -> Pending:
+    def chunks(self, two_phase: TwoPhase, phase: int, label: str) -> Pending:
         """Send chunks: in the first phase to their owners, in the second from their owners to all."""
-        sent = [load[leg] for load in two_phase.loads]
-        got = [load[1 - leg] for load in two_phase.loads]
+        sent = [load[phase] for load in two_phase.loads]
+        got = [load[1 - phase] for load in two_phase.loads]
         ranks = list(range(self.size))
         none: list[int] = []
-        if leg == 0:
+        if phase == 0:
             sources = [ranks if chunk.nbytes else none for chunk in two_phase.chunks]
         else:
             sources = [[j for j in ranks if two_phase.chunks[j].nbytes]] * self.size
-        seconds = [self._of(rank).exchange(max(pair)) for rank, pair in enumerate(zip(sent, got, strict=True))]
+        seconds = [self._link_of(rank).exchange(max(pair)) for rank, pair in enumerate(zip(sent, got, strict=True))]
         return self._start(label, sent, seconds, sources)
 
     def _degrees(self, topology: Topology, round_: int) -> list[tuple[int, list[int]]]:
@@ -154,11 +181,12 @@ class AllRanks(World):
             ]
         return self._loads[key]
 
+    @override
     def all_reduce_max(self, tensor: Tensor, label: str) -> Pending:
-        """See :meth:`World.all_reduce_max`."""
         sent = [flag_bytes(tensor.nbytes, self.size)] * len(self._links)
         return self._start(label, sent, [0.0] * len(self._links), overhead=True)
 
+    @override
     def exchange(
         self,
         send: Mapping[int, Tensor],
@@ -169,6 +197,7 @@ class AllRanks(World):
         """Not supported: :meth:`gossip` runs the exchange for all ranks."""
         raise NotImplementedError
 
+    @override
     def _make_part(self, rows: Sequence[Sequence[int]]) -> World:
         return AllRows(self, rows)
 
@@ -183,10 +212,14 @@ class AllRows(AllRanks):
 
     def __init__(self, whole: AllRanks, rows: Sequence[Sequence[int]]) -> None:
         World.__init__(self, 0, len(rows[0]))
-        self.all, self._row_of = whole, {rank: (row, k) for row in rows for k, rank in enumerate(row)}
-        self._common, self._links, self.uniform = whole._common, whole._links, whole.uniform
+        self.all = whole
+        self._row_of = {rank: (row, k) for row in rows for k, rank in enumerate(row)}
+        self._common = whole._common
+        self._links = whole._links
+        self.uniform = whole.uniform
         self._loads = {}
 
+    @override
     def _start(
         self,
         label: str,
@@ -195,17 +228,24 @@ class AllRows(AllRanks):
         sources: list[list[int]] | None = None,
         overhead: bool = False,
     ) -> _Transfer:
-        places = [place for _, place in sorted(self._row_of.items())]
-        shared: dict[tuple[int, int], list[int]] = {}
+        """Start the operation in all rows. The arguments are by position in a row, and are translated to global ranks."""
+        places = [self._row_of[rank] for rank in sorted(self._row_of)]
+        # Equal lists of sources stay one object, for the cache in _Transfer.wait.
+        translated: dict[tuple[int, int], list[int]] = {}
         needed = []
-        for row, place in places:
-            ends = sources[place] if sources else None
-            if (id(row), id(ends)) not in shared:
-                shared[id(row), id(ends)] = list(row) if ends is None else [row[j] for j in ends]
-            needed.append(shared[id(row), id(ends)])
-        seconds = [0.0] * len(seconds) if self.fast else seconds
-        if self.fast and not self.all.counts_inside_sites:
-            sent = [0] * len(sent)
-        if len(sent) == self.size > 1:  # one for each place in a row
-            sent, seconds = [sent[place] for _, place in places], [seconds[place] for _, place in places]
+        whole_row = list(range(self.size))
+        for row, position in places:
+            in_row = sources[position] if sources else whole_row
+            key = (id(row), id(in_row))
+            if key not in translated:
+                translated[key] = [row[j] for j in in_row]
+            needed.append(translated[key])
+        if self.fast:
+            seconds = [0.0] * len(seconds)
+            if not self.all.counts_inside_sites:
+                sent = [0] * len(sent)
+        is_by_position = self.size > 1 and len(sent) == self.size
+        if is_by_position:
+            sent = [sent[position] for _, position in places]
+            seconds = [seconds[position] for _, position in places]
         return self.all._start(label, sent, seconds, needed, overhead)
