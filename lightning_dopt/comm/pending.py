@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.point_to_point import PointToPoint
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.comm.world import Pending
@@ -105,7 +106,7 @@ class PendingNeighbors(Pending):
         self._received_flags = {j: torch.zeros(1, dtype=torch.uint8) for j in self.flags}
         self.works: dict[int, list[Any]] = {}
         for j in boxes:
-            with world.peer_errors(j, label, self.step, start):
+            with phase("send"), world.peer_errors(j, label, self.step, start):
                 self._post(j, tag)
 
     def _post(self, j: int, tag: int) -> None:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import groups
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
@@ -211,7 +212,8 @@ class ProcessGroupWorld(PointToPoint):
         pending = PendingWork(self, [], result, label, peers, done, keep)
         travel = self.travel_of(label)
         try:
-            works = start()
+            with phase("send"):
+                works = start()
             if travel is not None and self.clock is not None:
                 travel.modelled += seconds
             elif travel is not None and works:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, LinkClock
@@ -47,7 +48,11 @@ def run(comm: Comm[T]) -> T:
     try:
         pending = next(comm)
         while True:
-            pending = comm.send(pending.wait())
+            with phase("wait"):
+                result = pending.wait()
+            pending = comm.send(result)
+            # The result may be large, and must not stay alive during the next wait.
+            del result
     except StopIteration as stop:
         return stop.value
 

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.flat.slots import Lane
@@ -43,7 +44,8 @@ class Flight:
 
     def start(self) -> None:
         """Encode and send the message, up to the first wait."""
-        self._continue(None)
+        with phase("encode"):
+            self._continue(None)
 
     def _continue(self, answer: object) -> None:
         """Continue the coroutine with the result of the last hop, on the flight's stream."""
@@ -89,7 +91,8 @@ class Flight:
             return
         answer = yield self._pending
         self.done += 1
-        self._continue(answer)
+        with phase("decode"):
+            self._continue(answer)
 
     def state_dict(self) -> dict[str, object]:
         """A complete result (see :meth:`finish`) for a checkpoint."""

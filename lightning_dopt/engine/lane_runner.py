@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine.channel import Channel
@@ -171,7 +172,8 @@ class LaneRunner:
         buffers: list[Tensor] = []
         message = self._form_message(buffers)
         if self.sync.shapes_changes:
-            self._shape(message)
+            with phase("shape"):
+                self._shape(message)
         if channel.world.leave_out is not None and self.sync.signal == "delta":
             self._add_late(message)
         sent = None
@@ -288,7 +290,8 @@ class LaneRunner:
         if self.anchor is not None:
             new = yield from self._step_anchor(self.anchor, result)
         if not self.holds:
-            self._merge(new, flight.sent)
+            with phase("merge"):
+                self._merge(new, flight.sent)
         for correction in self.corrections:
             # There is no copy from the send if no correction reads it.
             sent = new if flight.sent is None else flight.sent
@@ -380,7 +383,8 @@ class LaneRunner:
 
         direction = self._pseudo_gradient(anchor, result)
         if outer is None:
-            anchor.sub_(direction)
+            with phase("outer_step"):
+                anchor.sub_(direction)
         else:
             outer.outer.begin_step(outer.optimizer, self._replicas)
             yield from outer.step(direction, spare=direction is not result or self.owns_results)

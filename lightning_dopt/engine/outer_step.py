@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim.sgd import sgd
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.flat.slots import Field, Lane
@@ -72,7 +73,7 @@ class OuterStep:
             direction: Has the layout and the device of the anchor.
             spare: Whether nothing reads ``direction`` afterwards, so that Nesterov's step can be formed in it.
         """
-        with _in_place(self.optimizer, spare):
+        with phase("outer_step"), _in_place(self.optimizer, spare):
             self.step_share(direction)
         if self.site is not None:
             yield from self.gather(self.site)
@@ -87,8 +88,9 @@ class OuterStep:
 
         The host would be slow with the one thread that torchrun gives it, and might round otherwise than the other ranks.
         """
-        for anchor, field in zip(self.anchors, self._fields, strict=True):
-            self._step_on_device(anchor, field.of(direction).view(-1))
+        with phase("outer_step"):
+            for anchor, field in zip(self.anchors, self._fields, strict=True):
+                self._step_on_device(anchor, field.of(direction).view(-1))
 
     def _step_on_device(self, anchor: Tensor, direction: Tensor) -> None:
         """Step one tensor: copy each part and its momentum to the device, step it there, and copy both back."""
