@@ -24,8 +24,8 @@ class OutOfStepError(SyncError):
     """Ranks wait in different places. Under this name, other ranks report it as the cause of their own error."""
 
 
-class Calls:
-    """Finds a call that some ranks wait in, while others have trained on and wait for their messages.
+class CallMonitor:
+    """Finds a call that some ranks wait in, while others have continued to train and wait for their messages.
 
     Args:
         store: Key-value store of all ranks, with keys of this run only.
@@ -33,36 +33,41 @@ class Calls:
     """
 
     def __init__(self, store: Any, watch: Watch) -> None:
-        self._store, self._watch = store, watch
-        self._made = 0
-        self._step: int | None = None
+        self._store = store
+        self._watch = watch
+        self._calls_made = 0
+        self._waiting_step: int | None = None
+        """The step in which this rank waited for messages at the last poll."""
 
     @contextlib.contextmanager
     def waiting(self, call: str, steps: int) -> Iterator[None]:
         """Within the block, this rank waits in a call for all others."""
-        self._made += 1
+        self._calls_made += 1
         if call == FINISH:
             with self._watch.resting(steps):
                 yield
             return
         with contextlib.suppress(RuntimeError):  # rank 0 has ended, which the wait is about to report
-            self._store.set("call", json.dumps([self._made, self._watch.rank, call, steps]))
+            self._store.set("call", json.dumps([self._calls_made, self._watch.rank, call, steps]))
         yield
 
     def poll(self) -> None:
         """End the process if this rank waits for messages that will never come, and say why."""
-        before, self._step = self._step, self._watch.waiting_step()
-        if self._step is None or self._step != before:  # only a wait that has lasted for a whole poll counts
+        before = self._waiting_step
+        self._waiting_step = self._watch.waiting_step()
+        # Only a wait that has lasted from one poll to the next counts.
+        if self._waiting_step is None or self._waiting_step != before:
             return
         if not self._store.check(["call"]):
             return
         number, rank, call, steps = json.loads(self._store.get("call"))
-        if number > self._made and steps < self._step:
+        has_missed_call = number > self._calls_made and steps < self._waiting_step
+        if has_missed_call:
             error = OutOfStepError(
-                f"rank {self._watch.rank} waits in step {self._step}, but rank {rank} waits in {call} after {steps} steps; "
+                f"rank {self._watch.rank} waits in step {self._waiting_step}, but rank {rank} waits in {call} after {steps} steps; "
                 f"{_ADVICE}"
             )
-            self._watch.failed(error, self._step)
+            self._watch.failed(error, self._waiting_step)
             print(f"OutOfStepError: {error}", file=sys.stderr, flush=True)
             os._exit(1)  # the main thread is blocked, and would not see an exception
 

@@ -6,7 +6,7 @@ from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.lightning._private import count_collectives
 
 IN_A_ROW = 4
-"""Steps with a collective, from which on it counts as a part of each step."""
+"""After so many steps in a row with a collective, the loop is taken to call one in every step."""
 
 
 class UserCollectives:
@@ -15,31 +15,42 @@ class UserCollectives:
     def __init__(self) -> None:
         self._count = count_collectives()
         self._in_a_row = 0
-        self._in_loop = self._in_optimizer = self._excused = False
+        self._reset_step()
 
-    def _has_moved(self) -> bool:
-        before, self._count = self._count, count_collectives()
+    def _reset_step(self) -> None:
+        self._in_loop = False
+        self._in_optimizer = False
+        self._is_ignored = False
+
+    def _count_has_changed(self) -> bool:
+        before = self._count
+        self._count = count_collectives()
         return self._count != before
 
-    def excuse(self) -> None:
+    def ignore_step(self) -> None:
         """Leave the next step out of the count: the run itself has used the group."""
-        self._excused = True
+        self._is_ignored = True
 
     def before_optimizer(self) -> None:
         """Note the collectives since the last step of an optimizer."""
-        self._in_loop |= self._has_moved()
+        self._in_loop |= self._count_has_changed()
 
     def after_optimizer(self) -> None:
         """Note the collectives within the step of an optimizer."""
-        self._in_optimizer |= self._has_moved()
+        self._in_optimizer |= self._count_has_changed()
 
     def after_step(self) -> bool:
-        """Warn if the last steps have all had a collective, and return whether so."""
-        in_loop, in_optimizer, excused = self._in_loop, self._in_optimizer, self._excused
-        self._in_loop = self._in_optimizer = self._excused = False
-        if excused:
+        """Warn if the last steps have all had a collective, and return whether a warning was given."""
+        in_optimizer = self._in_optimizer
+        had_collective = self._in_loop or in_optimizer
+        is_ignored = self._is_ignored
+        self._reset_step()
+        if is_ignored:
             return False
-        self._in_a_row = self._in_a_row + 1 if in_loop or in_optimizer else 0
+        if had_collective:
+            self._in_a_row += 1
+        else:
+            self._in_a_row = 0
         if self._in_a_row < IN_A_ROW:
             return False
         if in_optimizer:

@@ -17,18 +17,19 @@ from lightning_dopt.loops.weights import load_state, state_of
 def split(given: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the arguments that have a ``state_dict``, and the others."""
     objects = {name: each for name, each in given.items() if hasattr(each, "state_dict")}
-    return objects, {name: each for name, each in given.items() if name not in objects}
+    values = {name: each for name, each in given.items() if name not in objects}
+    return objects, values
 
 
 def states(objects: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return their entries of a checkpoint.
+    """Return the entries of a checkpoint for objects and plain values.
 
     Raises:
         TypeError: ``torch.load`` would refuse a value, and with it the whole checkpoint.
     """
     plain = {name: _plain(value) for name, value in values.items()}
     for name, value in plain.items():
-        if not _loads(value):
+        if not _loads_safely(value):
             raise TypeError(
                 f"run.save({name}=...): a {type(value).__name__} cannot be loaded safely; give numbers, texts, tensors, lists "
                 "and dictionaries of them, or an object with state_dict()"
@@ -62,7 +63,7 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _loads(value: Any) -> bool:
+def _loads_safely(value: Any) -> bool:
     file = io.BytesIO()
     try:
         torch.save(value, file)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
@@ -20,7 +21,8 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, fabric
 from lightning_dopt.loops import calls
-from lightning_dopt.loops.run import Run, is_site
+from lightning_dopt.loops.run import Run
+from lightning_dopt.loops.startup import is_site
 from lightning_dopt.loops.weights import parameters_of
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
@@ -42,28 +44,30 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
 
     def __init__(self, plan: Plan | str = "slow_link", **options: Any) -> None:
         self.plan = plan
-        of_run = ("evaluate", "offload", "url", "site_options")
-        self._options = {name: options.pop(name) for name in of_run if name in options}
+        run_options = ("evaluate", "offload", "url", "site_options")
+        self._options = {name: options.pop(name) for name in run_options if name in options}
         super().__init__(**options)
         if self._ddp_kwargs:
             raise TypeError(
                 f"FabricStrategy({min(self._ddp_kwargs)}=...): no such option; the module is not wrapped in DDP"
             )
         self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=lambda *_: nullcontext())
-        self._known: list[weakref.ref[nn.Module]] = []
+        self._module_references: list[weakref.ref[nn.Module]] = []
 
     @property
     def _modules(self) -> list[nn.Module]:
         """The modules that were set up, as far as the user still has them."""
-        return [module for reference in self._known if (module := reference()) is not None]
+        modules = [reference() for reference in self._module_references]
+        return [module for module in modules if module is not None]
 
     @property
-    def _running(self) -> list[Optimizer]:
-        """The optimizers of the run, until it ends."""
-        return self.run.optimizers if hasattr(self, "run") and not self.run.finished else []
+    def _is_running(self) -> bool:
+        """Whether there is a run that has not ended."""
+        return hasattr(self, "run") and not self.run.finished
 
+    @override
     def setup_environment(self) -> None:
-        """Connect the ranks, and say meanwhile for whom this one waits."""
+        """Connect the ranks, and say meanwhile which of them this one waits for."""
         self._set_world_ranks()
         timeout = self._timeout or timedelta(minutes=30)
         if self.process_group_backend is None and self._crosses_by_gloo():
@@ -78,23 +82,27 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         plan = as_part("FabricStrategy", "plan", self.plan, Plan, plans.published())
         return machines.crosses_by_gloo(plan, self.world_size)
 
+    @override
     def setup_module(self, module: nn.Module) -> Any:
         """Give all ranks the weights of rank 0. The module is not wrapped."""
         with calls.before_the_run("fabric.setup()"):
             checks.refuse_unequal_ranks("", module, {})
             start.share_start(module)
         others = [each for each in self._modules if each is not module]
-        self._known = [weakref.ref(each) for each in (*others, module)]
+        self._module_references = [weakref.ref(each) for each in (*others, module)]
         return module
 
+    @override
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         """Attach the plan to this optimizer, and to those before it that have not stepped yet."""
-        if self._running and self.run.engine.step:
+        if self._is_running and self.run.engine.step:
             if self.run.at_site and self.run.follows(optimizer):  # a new run would find that this one has ended
                 return optimizer
             self.run.finish()
-        optimizers = [*self._running, optimizer]
-        if self._running:
+        optimizers = [optimizer]
+        if self._is_running:
+            # Fabric sets optimizers up one by one, so the run of the earlier ones is replaced by a run of all.
+            optimizers = [*self.run.optimizers, optimizer]
             self.run.close()
         trained = {id(p) for each in optimizers for p in parameters_of(each)}
         modules = [module for module in self._modules if not trained.isdisjoint(map(id, module.parameters()))]
@@ -104,6 +112,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         self.run.watch.grace = math.inf  # a script may end on rank 0 first, without a call of finish()
         return optimizer
 
+    @override
     def backward(self, *args: Any, **kwargs: Any) -> None:
         """Run a backward pass, and refuse modules that it trains without the plan."""
         # Gradients that an earlier model has kept do not count.
@@ -117,23 +126,30 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
     def _outside_the_run(self) -> Iterator[Tensor]:
         """Yield the trainable parameters that no plan synchronizes."""
         modules = self._modules
-        if self._running and modules == [self.run.model]:
+        if self._is_running and modules == [self.run.model]:
             return
-        inside = set(map(id, self.run.loop.module.parameters())) if self._running else set()
-        yield from (p for each in modules for p in each.parameters() if p.requires_grad and id(p) not in inside)
+        inside: set[int] = set()
+        if self._is_running:
+            inside = set(map(id, self.run.loop.module.parameters()))
+        for module in modules:
+            for parameter in module.parameters():
+                if parameter.requires_grad and id(parameter) not in inside:
+                    yield parameter
 
+    @override
     def clip_gradients_norm(self, module: nn.Module, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         """Synchronize gradients, then clip their norm."""
         self.run.sync_gradients(optimizer)
         return super().clip_gradients_norm(module, optimizer, *args, **kwargs)
 
+    @override
     def clip_gradients_value(self, module: nn.Module, optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
         """Synchronize gradients, then clip their values."""
         self.run.sync_gradients(optimizer)
         super().clip_gradients_value(module, optimizer, *args, **kwargs)
 
-    def _resumes(self, state: Any) -> bool:
-        if not (self._running and isinstance(state, dict)):
+    def _has_optimizer_of_run(self, state: Any) -> bool:
+        if not (self._is_running and isinstance(state, dict)):
             return False
         return any(isinstance(value, Optimizer) and self.run.follows(value) for value in state.values())
 
@@ -144,27 +160,33 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         save = partial(self.save_checkpoint, state=state, filter=filter)
         self.run.save_beside(path, save, self._contents(state, filter))
 
+    @override
     def save_checkpoint(self, path: Any, state: Any, storage_options: Any = None, filter: Any = None) -> None:
         """Write the mean model; with an optimizer in the state, also a file for each rank."""
-        if self._resumes(state):
+        if self._has_optimizer_of_run(state):
             self.run.write(path, self._contents(state, filter), "fabric.save()")
             self._save_beside(path, state, filter)
             return
-        with self.run.model_to_save("fabric.save()") if self._running else nullcontext():
+        with ExitStack() as stack:
+            if self._is_running:
+                stack.enter_context(self.run.model_to_save("fabric.save()"))
             super().save_checkpoint(path, state, storage_options, filter)
 
+    @override
     def load_checkpoint(self, path: Any, state: Any = None, strict: bool = True, **options: Any) -> Any:  # type: ignore[override]
-        """Resume this rank's replica if the state holds an optimizer; otherwise load the mean model."""
-        load, rest = partial(super().load_checkpoint, path, state, strict, **options), dict[str, Any]()
-        if not self._running:
+        """Resume this rank's replica if the state has an optimizer; otherwise load the mean model."""
+        load = partial(super().load_checkpoint, path, state, strict, **options)
+        if not self._is_running:
             return load()
+        rest: dict[str, Any] = {}
 
         def restore(saved: dict[str, Any]) -> None:
+            # Fabric fills the user's state, but from the file that the run has read for this rank.
             with patched(self.checkpoint_io, load_checkpoint=lambda *_, **__: saved):
                 rest.update(load())
 
         self.run.agree("fabric.load()")
-        resumes = self._resumes(state)
+        resumes = self._has_optimizer_of_run(state)
         self.run.read(path, restore, resumes, **options)
         if resumes:
             self.run.try_write(path)
@@ -173,7 +195,9 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
 
 
 def _version(gradient: Tensor | None) -> int:
-    return -1 if gradient is None else gradient._version
+    if gradient is None:
+        return -1
+    return gradient._version
 
 
 for _name in NAMES:

@@ -11,7 +11,7 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial, update_wrapper
 from pathlib import Path
 from typing import Any
@@ -39,7 +39,7 @@ _ONLY_METRICS = {
     ("trl.trainer.dpo_trainer", "DPOTrainer"): "_compute_loss",
 }
 """By module and class, the method of a training step that gathers nothing but numbers for logs."""
-_OF_THE_MODULE = ("nested_gather", "rotate_checkpoints")
+_MODULE_FUNCTIONS = ("nested_gather", "rotate_checkpoints")
 _COUNTERS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which on the Trainer averages the loss."""
 _TESTED = "transformers 5.23 and TRL 1.20"
@@ -68,14 +68,16 @@ class AttachedTrainer:
         if source is None or not isinstance(trainer, source.Trainer):
             raise TypeError("attach_trainer: needs a Trainer of transformers 5 or TRL; Lightning's takes strategy=...")
         self.trainer: Any = trainer
-        self.plan, self._options, self._source = plan, options, source
-        of_trainer: dict[str, Callable[..., Any]] = {
+        self.plan = plan
+        self._options = options
+        self._trainer_module = source
+        trainer_wrappers: dict[str, Callable[..., Any]] = {
             "train": self._train,
             "_run_epoch": self._epoch,
             "training_step": self._training_step,
             "_maybe_log_save_evaluate": self._between_steps,
             "log": self._log,
-            "store_flos": self._flos,
+            "store_flos": self._store_flos,
             "evaluate": partial(self._on_mean, "trainer.evaluate()"),
             "predict": partial(self._on_mean, "trainer.predict()"),
             "_save": self._save_model,
@@ -83,7 +85,7 @@ class AttachedTrainer:
             "_load_from_checkpoint": self._load,
             "_load_best_model": self._load_best,
         }
-        of_callbacks: dict[str, Callable[..., Any]] = {
+        callback_wrappers: dict[str, Callable[..., Any]] = {
             "on_train_begin": self._begin,
             "on_step_begin": self._step_begin,
             "on_step_end": self._step_end,
@@ -91,10 +93,10 @@ class AttachedTrainer:
             "on_train_end": self._end,
         }
         self._with_metrics = _classes_with_metrics(trainer)
-        _require(source, *_OF_THE_MODULE)
+        _require(source, *_MODULE_FUNCTIONS)
         _require(source.PreTrainedModel, "should_save_on_this_rank")
-        _require(trainer, *of_trainer, "_get_output_dir", "_save_optimizer_and_scheduler")
-        _require(trainer.callback_handler, *of_callbacks)
+        _require(trainer, *trainer_wrappers, "_get_output_dir", "_save_optimizer_and_scheduler")
+        _require(trainer.callback_handler, *callback_wrappers)
         for kind, name in self._with_metrics.items():
             _require(kind, name)
         _refuse_options(trainer)
@@ -102,8 +104,8 @@ class AttachedTrainer:
         trainer.args.average_tokens_across_devices = False  # each replica's loss is a mean over its own tokens
         accelerator.dataloader_config.dispatch_batches = False  # rank 0 would send the batches of a stream
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # autocast, but no DDP
-        _wrap(trainer, of_trainer)
-        _wrap(trainer.callback_handler, of_callbacks)
+        _wrap(trainer, trainer_wrappers)
+        _wrap(trainer.callback_handler, callback_wrappers)
 
     @property
     def _training(self) -> bool:
@@ -112,14 +114,17 @@ class AttachedTrainer:
     # ------------------------------------------------------------------ start
 
     def _train(self, train: Callable[..., Any], resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
-        given, folder = self.trainer.args, Path(self.trainer.args.output_dir)
-        self._disks = disks = trainer_folders.disks_of(given.process_index, given.world_size)
+        settings = self.trainer.args
+        folder = Path(settings.output_dir)
+        self._disks = disks = trainer_folders.disks_of(settings.process_index, settings.world_size)
         with calls.before_the_run("trainer.train()"):
-            given.save_on_each_node = trainer_folders.is_first_on_disk(disks, folder)
-        self._checkpoint = self._saved_step = None
+            settings.save_on_each_node = trainer_folders.is_first_on_disk(disks, folder)
+        self._checkpoint = None
+        self._saved_step = None
         if resume_from_checkpoint:
             self._checkpoint = trainer_folders.to_resume(disks, folder, resume_from_checkpoint)
-        with ExitStack() as self._stack, patched(self._source, nested_gather=lambda loss, *_: loss):
+        # The Trainer gathers the loss for each line of its log, which would wait for the link.
+        with ExitStack() as self._stack, patched(self._trainer_module, nested_gather=lambda loss, *_: loss):
             for kind, name in self._with_metrics.items():
                 method = with_local_gathers(getattr(kind, name), self._is_between_rounds)
                 self._stack.callback(patch(kind, **{name: method}))
@@ -127,26 +132,23 @@ class AttachedTrainer:
 
     def _is_between_rounds(self, trainer: Any) -> bool:
         """Whether a gather would wait for the link. Within one machine it would not, and evaluations gather anyway."""
-        return trainer is self.trainer and self._training and not (self.run.at_site or self.run.consensus.shown)
+        if trainer is not self.trainer or not self._training:
+            return False
+        return not (self.run.at_site or self.run.consensus.shown)
 
     def _load(self, load: Callable[..., None], folder: str, *args: Any, **options: Any) -> None:
         with _kept_types(self.trainer.model):
             self._disks.agreed(f"cannot resume from {folder}", partial(load, folder, *args, **options))
 
     def _begin(self, on_train_begin: Callable[..., Any], *given: Any, **options: Any) -> Any:
-        trainer, args = self.trainer, self.trainer.args
+        trainer = self.trainer
         _require(trainer, *_COUNTERS)
         run = self.run = self._stack.enter_context(Run(trainer.model, trainer.optimizer, self.plan, **self._options))
         named = run.model.named_parameters(remove_duplicate=False)
         run.left_out = frozenset(name for name, p in named if not p.requires_grad)
-        run.store.paths, run.save_alone = trainer_folders.OwnFolders(), self._save_alone
-        if args.max_grad_norm:
-            checks.check_directions(run.plan, [], f"max_grad_norm={args.max_grad_norm}", "")
-        if args.fp16 and any(sync.when.reads_lr for sync in run.plan):
-            raise RefusalError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
-        has_others = run.at_site or run.world_size > 1
-        if has_others and (advice := outer_momentum.few_rounds(run.plan, trainer.state.max_steps)):
-            rank_zero_warn(advice)
+        run.store.paths = trainer_folders.OwnFolders()
+        run.save_alone = self._save_alone
+        self._check_plan()
         if self._checkpoint:
             self._resume(self._checkpoint)
         run.loop.step = trainer.state.global_step
@@ -154,11 +156,25 @@ class AttachedTrainer:
         run.begin(trainer.state.max_steps, list(self._periods("save", "eval").values()))
         if run.at_site:
             self._shuffle()
-        self._follow()
+        self._follow_run_step()
         return on_train_begin(*given, **options)
 
+    def _check_plan(self) -> None:
+        """Refuse arguments of the Trainer that the plan cannot work with, and warn of a run that is too short for it."""
+        run = self.run
+        args = self.trainer.args
+        if args.max_grad_norm:
+            checks.check_directions(run.plan, [], f"max_grad_norm={args.max_grad_norm}", "")
+        if args.fp16 and any(sync.when.reads_lr for sync in run.plan):
+            raise RefusalError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
+        if run.at_site or run.world_size > 1:
+            advice = outer_momentum.few_rounds(run.plan, self.trainer.state.max_steps)
+            if advice:
+                rank_zero_warn(advice)
+
     def _resume(self, folder: str) -> None:
-        run, logs = self.run, self._hash_of_logs()
+        run = self.run
+        logs = self._hash_of_logs()
 
         def restore(state: dict[str, Any]) -> None:
             if state.get("logs", logs) != logs:
@@ -184,7 +200,7 @@ class AttachedTrainer:
         """Describe the model for ``dopt export``, if it is one of transformers with at most one adapter."""
         model = self.run.weights.model
         adapters = list(getattr(model, "peft_config", ()))
-        is_known = isinstance(model, self._source.PreTrainedModel) or adapters
+        is_known = isinstance(model, self._trainer_module.PreTrainedModel) or adapters
         if not is_known or adapters not in ([], [causal_lm.ADAPTER]):
             return None
         prefix = "model." if self.run.weights.others else ""
@@ -207,11 +223,15 @@ class AttachedTrainer:
 
     def _periods(self, *kinds: str) -> dict[str, int]:
         """Return the steps between two saves, evaluations or logs, for those that go by steps."""
-        args, state = self.trainer.args, self.trainer.state
-        by_steps = [kind for kind in kinds if getattr(args, f"{kind}_strategy") == "steps"]
-        return {kind: steps for kind in by_steps if (steps := int(getattr(state, f"{kind}_steps"))) > 0}
+        periods = {}
+        for kind in kinds:
+            if getattr(self.trainer.args, f"{kind}_strategy") == "steps":
+                steps = int(getattr(self.trainer.state, f"{kind}_steps"))
+                if steps > 0:
+                    periods[kind] = steps
+        return periods
 
-    def _follow(self) -> None:
+    def _follow_run_step(self) -> None:
         """Move the Trainer's step and its scheduler over the steps that this machine has left out."""
         trainer = self.trainer
         skipped = self.run.step - trainer.state.global_step
@@ -224,7 +244,7 @@ class AttachedTrainer:
             advance(trainer.lr_scheduler, trainer.state.global_step)
 
     def _epoch(self, run_epoch: Callable[..., None], *args: Any, **options: Any) -> None:
-        """The Trainer would take one more step in a run that has ended."""
+        """Run an epoch, unless the run has ended: the Trainer would still take one step."""
         if self.run.has_ended:
             self.trainer.control.should_training_stop = True
         else:
@@ -233,25 +253,27 @@ class AttachedTrainer:
     def _step_begin(self, on_step_begin: Callable[..., Any], *given: Any, **options: Any) -> Any:
         self._step_before = self.trainer.state.global_step
         self.run.skip()
-        self._follow()
+        self._follow_run_step()
         return on_step_begin(*given, **options)
 
     def _training_step(
         self, training_step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **more: Any
     ) -> Any:
         """Synchronize gradients during the last backward pass of a step, and so before clipping."""
-        run, trainer = self.run, self.trainer
+        run = self.run
+        trainer = self.trainer
         run.before_step()
         if run.at_site:
             run.count(_samples(inputs))
         backward = partial(training_step, model, inputs, *args, **more)
-        loss = run.sync_gradients(backward=backward) if trainer.accelerator.sync_gradients else backward()
+        is_last_batch_of_step = trainer.accelerator.sync_gradients
+        loss = run.sync_gradients(backward=backward) if is_last_batch_of_step else backward()
         if run.at_site:
             run.rounds.add_loss(loss, trainer.args.gradient_accumulation_steps)
         return loss
 
     def _step_end(self, on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **options: Any) -> Any:
-        self._follow()
+        self._follow_run_step()
         periods = self._periods("logging", "eval", "save")
         # The Trainer looks for multiples, which this machine may have left out.
         due = {kind for kind, steps in periods.items() if state.global_step // steps > self._step_before // steps}
@@ -272,17 +294,21 @@ class AttachedTrainer:
     def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **options: Any) -> None:
         if self.run is not None and ("loss" in logs or "train_loss" in logs):
             logs.update({"comm/total_bytes": self.run.ledger.total, "comm/stall_s": self.run.ledger.stall_s})
-            logs.update(self.run.rounds.numbers if self.run.at_site else {})
+            if self.run.at_site:
+                logs.update(self.run.rounds.numbers)
         if self._training and self.run.at_site:
             self.run.rounds.add_validation(logs.get("eval_loss"))
         log(logs, *args, **options)
 
-    def _flos(self, _: Any) -> None:
+    def _store_flos(self, _: Any) -> None:
+        """Estimate the operations of all ranks from those of this one, instead of gathering them."""
         self.trainer.state.total_flos += self.trainer.current_flos * self.trainer.args.world_size
         self.trainer.current_flos = 0
 
     def _on_mean(self, call: str, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        with self.run.mean_model(call=call) if self._training else nullcontext():
+        if not self._training:
+            return method(*args, **options)
+        with self.run.mean_model(call=call):
             return method(*args, **options)
 
     # ------------------------------------------------------------------ files
@@ -291,7 +317,7 @@ class AttachedTrainer:
         """Let each disk get the weights. ``save_pretrained`` writes on global rank 0 only, whatever the Trainer tells it."""
         with ExitStack() as stack:
             for module in self.trainer.model.modules():
-                if isinstance(module, self._source.PreTrainedModel):
+                if isinstance(module, self._trainer_module.PreTrainedModel):
                     stack.callback(patch(module, should_save_on_this_rank=lambda is_main_process: is_main_process))
             save(*args, **options)
 
@@ -300,8 +326,11 @@ class AttachedTrainer:
 
     def _save_checkpoint(self, save: Callable[..., None], model: Any, trial: Any) -> None:
         """Write the Trainer's checkpoint and the files of all ranks, and only then remove earlier checkpoints."""
-        trainer, run, rotate = self.trainer, self.run, self._source.rotate_checkpoints
-        folder, later = self._folder(trial), list[Any]()
+        trainer = self.trainer
+        run = self.run
+        folder = self._folder(trial)
+        rotate = self._trainer_module.rotate_checkpoints
+        rotations: list[dict[str, Any]] = []
         with_ranks = not trainer.args.save_only_model
 
         def write() -> None:
@@ -312,18 +341,20 @@ class AttachedTrainer:
         def state() -> dict[str, Any]:
             return {"lr": trainer.lr_scheduler.state_dict(), "logs": logs, **run.weights.state_of_others()}
 
-        postponed = patched(self._source, rotate_checkpoints=lambda **options: later.append(options))
+        postponed = patched(self._trainer_module, rotate_checkpoints=lambda **options: rotations.append(options))
         with run.model_to_save("a checkpoint"), postponed:
             run.store.writers().agreed(f"cannot write {folder}", write)
             if with_ranks:
                 logs = self._hash_of_logs()
                 run.write(folder / FILE, state, "a checkpoint")
         self._saved_step = trainer.state.global_step
-        for options in later:
+        for options in rotations:
             rotate(**options)
 
     def _on_save(self, on_save: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        with self.run.model_to_save("a checkpoint") if self._training else nullcontext():
+        if not self._training:
+            return on_save(*args, **options)
+        with self.run.model_to_save("a checkpoint"):
             return on_save(*args, **options)
 
     def _save_at_signal(self) -> Path:
@@ -333,7 +364,8 @@ class AttachedTrainer:
         return self._folder(None)
 
     def _save_alone(self, name: str) -> Path | None:
-        trainer, folder = self.trainer, Path(self.trainer.args.output_dir, name)
+        trainer = self.trainer
+        folder = Path(trainer.args.output_dir, name)
         if not trainer.args.should_save:
             return None
         trainer._save(str(folder))
@@ -344,7 +376,9 @@ class AttachedTrainer:
     # ------------------------------------------------------------------ end
 
     def _load_best(self, load: Callable[[], None]) -> None:
-        run, file = self.run, Path(self.trainer.state.best_model_checkpoint, FILE)
+        run = self.run
+        file = Path(self.trainer.state.best_model_checkpoint, FILE)
+        # Finishing leaves the mean model in the module, so it must come before the best one is loaded.
         run.finish()
         with _kept_types(self.trainer.model):
             load()
@@ -364,7 +398,8 @@ attach_trainer = AttachedTrainer
 def _wrap(owner: Any, wrappers: dict[str, Callable[..., Any]]) -> None:
     """Replace methods by wrappers, which get the method as their first argument."""
     for name, wrapper in wrappers.items():
-        setattr(owner, name, update_wrapper(partial(wrapper, getattr(owner, name)), getattr(owner, name)))
+        method = getattr(owner, name)
+        setattr(owner, name, update_wrapper(partial(wrapper, method), method))
 
 
 def _require(owner: Any, *names: str) -> None:
@@ -382,7 +417,8 @@ def _classes_with_metrics(trainer: Any) -> dict[type, str]:
 
 
 def _refuse_options(trainer: Any) -> None:
-    args, accelerator = trainer.args, trainer.accelerator
+    args = trainer.args
+    accelerator = trainer.accelerator
     refused = {
         "deepspeed": trainer.is_deepspeed_enabled,
         "fsdp": trainer.is_fsdp_enabled,
@@ -390,9 +426,12 @@ def _refuse_options(trainer: Any) -> None:
         "an earlier train() with DDP": isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel),
         "dispatch_batches": accelerator.dispatch_batches,
         f"optim={args.optim.value!r}": re.search("lomo|layerwise", args.optim.value),
-    } | {name: getattr(args, name, False) for name in ("auto_find_batch_size", "enable_jit_checkpoint")}
-    if name := next(filter(refused.get, refused), None):
-        raise RefusalError(f"attach_trainer: {name} does not work with replicas that train apart; leave it out")
+        "auto_find_batch_size": getattr(args, "auto_find_batch_size", False),
+        "enable_jit_checkpoint": getattr(args, "enable_jit_checkpoint", False),
+    }
+    for name, is_set in refused.items():
+        if is_set:
+            raise RefusalError(f"attach_trainer: {name} does not work with replicas that train apart; leave it out")
     if args.n_gpu > 1 or args.world_size < int(os.environ.get("WORLD_SIZE", "1")):
         raise RefusalError("attach_trainer: start one process for each GPU, as with torchrun, or set use_cpu=True")
 
@@ -410,8 +449,8 @@ def _kept_types(model: nn.Module) -> Iterator[None]:
 def _sampler(loader: Any) -> Any:
     """Return the sampler below the batch samplers of a loader, with which accelerate divides batches among ranks."""
     part = loader
-    while (inner := getattr(part, "batch_sampler", None)) is not None:
-        part = inner
+    while getattr(part, "batch_sampler", None) is not None:
+        part = part.batch_sampler
     return getattr(part, "sampler", None)
 
 

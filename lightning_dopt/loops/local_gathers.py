@@ -8,19 +8,24 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 
-class _View:
-    """An object, but for some attributes. Methods that are called through it get the object itself."""
+class _Proxy:
+    """Stands for an object, with some attributes replaced. Methods that are called through it get the real object as ``self``."""
 
     def __init__(self, target: Any, replaced: Mapping[str, Any]) -> None:
         object.__setattr__(self, "parts", (target, replaced))
 
+    @override
     def __getattribute__(self, name: str) -> Any:
         """Also answer for ``__class__``, which ``super()`` and ``isinstance`` ask for."""
         target, replaced = object.__getattribute__(self, "parts")
-        return replaced[name] if name in replaced else getattr(target, name)
+        if name in replaced:
+            return replaced[name]
+        return getattr(target, name)
 
+    @override
     def __setattr__(self, name: str, value: Any) -> None:
         target, _ = object.__getattribute__(self, "parts")
         setattr(target, name, value)
@@ -42,7 +47,7 @@ def with_local_gathers(method: Callable[..., Any], applies: Callable[[Any], bool
         def gather(value: Tensor, *_: Any, **__: Any) -> Tensor:
             return torch.cat([torch.atleast_1d(value)] * trainer.args.world_size)  # type: ignore[no-untyped-call]
 
-        accelerator = _View(trainer.accelerator, {"gather": gather, "gather_for_metrics": gather})
-        return method(_View(trainer, {"accelerator": accelerator}), *args, **options)
+        accelerator = _Proxy(trainer.accelerator, {"gather": gather, "gather_for_metrics": gather})
+        return method(_Proxy(trainer, {"accelerator": accelerator}), *args, **options)
 
     return replaced

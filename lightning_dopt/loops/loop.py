@@ -19,7 +19,10 @@ from lightning_dopt.strategies.sites.constants import EXPORT
 
 @dataclass
 class UserLoop:
-    """See :class:`~lightning_dopt.strategies.base.loop.Loop`. It only notes skips and stops; the loop reads them between steps."""
+    """Implements :class:`~lightning_dopt.strategies.base.loop.Loop` for a loop that the package does not control.
+
+    It only records skips and stops. The loop reads them between two steps.
+    """
 
     module: nn.Module
     optimizers: list[Optimizer]
@@ -39,7 +42,8 @@ class UserLoop:
 
     def next_save(self) -> float:
         """Return the next multiple of a period."""
-        return min(((self.step // period + 1) * period for period in self.periods), default=math.inf)
+        multiples = [(self.step // period + 1) * period for period in self.periods]
+        return min(multiples, default=math.inf)
 
     def skip(self, steps: int) -> None:
         """Move the step forward."""
@@ -64,14 +68,18 @@ def counting_schedulers(given: Any) -> list[Any]:
     Raises:
         ValueError: one of them does not count steps.
     """
-    listed = given if isinstance(given, Sequence) else [given]
-    schedulers = [each.scheduler if type(each).__name__ == "AcceleratedScheduler" else each for each in listed]
-    for each in schedulers:
-        if not counts_steps(each):
+    if not isinstance(given, Sequence):
+        given = [given]
+    schedulers = []
+    for scheduler in given:
+        if type(scheduler).__name__ == "AcceleratedScheduler":
+            scheduler = scheduler.scheduler
+        if not counts_steps(scheduler):
             raise RefusalError(
-                f"run.steps(schedulers={type(each).__name__}): takes schedulers of torch that follow the step; call this one "
-                "yourself"
+                f"run.steps(schedulers={type(scheduler).__name__}): takes schedulers of torch that follow the step; call this "
+                "one yourself"
             )
+        schedulers.append(scheduler)
     return schedulers
 
 
@@ -86,13 +94,18 @@ def advance(scheduler: Any, step: int) -> None:
     if missing <= 0:
         return
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
+        # torch warns if a scheduler steps before its optimizer, as it does on a machine that joins late.
+        warnings.simplefilter("ignore")
         for _ in range(missing):
             scheduler.step()
 
 
 def _position(scheduler: Any) -> Any:
     """Return the steps that a scheduler has taken. A ``ChainedScheduler`` does not count them itself."""
-    if not hasattr(scheduler, "last_epoch") and hasattr(scheduler, "state_dict"):
-        return next((each.get("last_epoch") for each in scheduler.state_dict().get("_schedulers", ())), None)
-    return getattr(scheduler, "last_epoch", None)
+    if hasattr(scheduler, "last_epoch"):
+        return scheduler.last_epoch
+    if hasattr(scheduler, "state_dict"):
+        chained = scheduler.state_dict().get("_schedulers")
+        if chained:
+            return chained[0].get("last_epoch")
+    return None

@@ -33,7 +33,8 @@ class StopStep(StepAgreement):
         self._process = os.getpid()
         self._acknowledgment = Acknowledgment({})
         earlier = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-        if isinstance(earlier, StopStep):  # of a run that was left open
+        # The handler of a run that was never closed must not pass for one of the user's.
+        if isinstance(earlier, StopStep):
             earlier.close()
         if _may_set_handlers() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             self._acknowledgment = Acknowledgment({signal.SIGTERM: f"[rank {rank}] {TERMINATED}"})
@@ -48,7 +49,8 @@ class StopStep(StepAgreement):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if os.getpid() != self._process:  # a fork, such as a worker of a pool, which nothing else would end
+        # A forked process, such as the worker of a pool, inherits this handler. It takes no steps, so it must end here.
+        if os.getpid() != self._process:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         self.noted = True

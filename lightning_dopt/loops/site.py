@@ -13,13 +13,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.loops.run import Run, State, is_address
+from lightning_dopt.loops.mean_model import MeanModel
+from lightning_dopt.loops.run import Run
+from lightning_dopt.loops.saving import State
+from lightning_dopt.loops.startup import is_address
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure
 from lightning_dopt.sites.layout import check_plan
@@ -44,21 +48,27 @@ class SiteRun(Run):
 
     at_site = True
     rounds: SiteRounds
-    _joined = _shown = False
-    _saved: State | None = None
-    _counts_itself = _told_of_loop = False
-    _seen = 0
+    _joined = False
+    _saved_site_state: State | None = None
+    """The site's part of a loaded checkpoint, until this machine joins."""
+    _loop_counts_samples = False
+    """Whether the loop calls :meth:`count`."""
+    _has_checked_loop = False
+    _forward_samples = 0
     """The samples of the forward passes in this step."""
 
+    @override
     def _choose_plan(self, plan: Any, url: str | Path | None, site_options: State) -> Plan:
         if is_address(plan):
             if url is not None:
                 raise RefusalError(f"attach(plan={str(plan)!r}, url={str(url)!r}): give one address")
-            plan, url = "slow_link", plan
+            url = plan
+            plan = "slow_link"
         self.url = hosted.store_url("attach", url)
         self.plan = _between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
         check_plan(self.plan)
-        if unknown := site_options.keys() - set(_OPTIONS):
+        unknown = site_options.keys() - set(_OPTIONS)
+        if unknown:
             raise RefusalError(f"attach(site_options=...): no option {min(unknown)!r}; there are {', '.join(_OPTIONS)}")
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = Options(
@@ -67,12 +77,19 @@ class SiteRun(Run):
             secret=os.environ.get(SECRET),
             folder=hosted.folder(),
         )
-        ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
-        return Plan([Sync(what="gradients")] if ranks > 1 else [])
+        if _world_size() > 1:
+            return Plan([Sync(what="gradients")])
+        return Plan([])
 
+    @override
+    def _make_mean_model(self) -> MeanModel:
+        return _ModelOfSites(self, self._evaluate)
+
+    @override
     def _enter(self) -> None:
         self.driver.never_warn()
-        self.rounds = SiteRounds(self.loop, self.plan, Leader(self.timeout, lambda: self._signal.noted), self._lead)
+        leader = Leader(self.timeout, lambda: self._signal.noted)
+        self.rounds = SiteRounds(self.loop, self.plan, leader, self._lead)
         self._hooks.callback(lambda: self.rounds.close(self.interrupted))
         self._forward_hook = self._hooks.enter_context(self._on_forward(self._before_forward))
         try:
@@ -95,11 +112,12 @@ class SiteRun(Run):
             yield
         except StoppedError:
             if not self.rounds.active:  # nothing has been trained since the last checkpoint
-                self.save_at_signal = self._save_beside = None
+                self._early_saves.skip_at_signal()
             self._stop()
 
     # ------------------------------------------------------------------ start
 
+    @override
     def begin(self, total: int, periods: Sequence[int] = ()) -> None:
         """Announce a loop that follows :attr:`step`, and join the run.
 
@@ -114,24 +132,29 @@ class SiteRun(Run):
         super().begin(total, periods)
         self._begin_training()
         if self.rounds.leader.leads:
-            self.rounds.site.end = total  # an evaluation before the loop has joined without knowing it
+            # An evaluation before the loop may have joined the run, when the last step was not known yet.
+            self.rounds.site.end = total
 
+    @override
     def _begin_training(self) -> None:
         super()._begin_training()
-        if not self._joined:
-            self._joined = True
-            saved, self._saved = self._saved, None
-            with self._stopping():
-                self.rounds.join(saved, _reseed, self.ledger)
+        if self._joined:
+            return
+        self._joined = True
+        saved = self._saved_site_state
+        self._saved_site_state = None
+        with self._stopping():
+            self.rounds.join(saved, _reseed, self.ledger)
 
+    @override
     def load_state_dict(self, state: State) -> None:
-        """See :class:`Run`. The machine continues exactly if the run has not moved meanwhile, and else from the run's model."""
+        """Continue exactly if the run has not moved meanwhile, and else from the run's model."""
         self._refuse_joined()
         super().load_state_dict(state)
-        self._saved = state.get("site")
+        self._saved_site_state = state.get("site")
 
+    @override
     def read(self, path: Any, restore: Callable[[State], None], exact: bool = True, **options: Any) -> None:
-        """See :class:`Run`."""
         if exact:
             self._refuse_joined()
         super().read(path, restore, exact, **options)
@@ -143,6 +166,7 @@ class SiteRun(Run):
                 "evaluation and save"
             )
 
+    @override
     def _own_state(self) -> State:
         self._refuse_finished()
         self._begin_training()
@@ -150,89 +174,81 @@ class SiteRun(Run):
 
     # ------------------------------------------------------------------ steps
 
+    @override
     def skip(self) -> None:
-        """See :class:`Run`."""
         self.rounds.before_step(may_skip=True)
 
+    @override
     def count(self, samples: Tensor | float) -> None:
         """Count the samples or tokens of a batch, instead of the first dimension of the model's first argument."""
-        self._counts_itself = True
-        self.rounds.add_samples(samples.detach().float() if isinstance(samples, Tensor) else float(samples))
+        self._loop_counts_samples = True
+        if isinstance(samples, Tensor):
+            self.rounds.add_samples(samples.detach().float())
+        else:
+            self.rounds.add_samples(float(samples))
 
     def _before_forward(self, args: Any, options: Any) -> None:
         self._begin_training()
-        if not self._shown:
-            self._seen += length_of([*args, options]) or 1
+        if not self._mean.is_shown:
+            self._forward_samples += length_of([*args, options]) or 1
 
+    @override
     def _before_step(self) -> None:
         if not self._joined:
             before = self.step
             self._begin_training()
-            if self.step != before or self.site_number:  # the gradients are of weights that the run's have replaced
+            if self.step != before or self.site_number:
+                # Joining has loaded the run's weights, and the gradients belong to the earlier ones.
                 self.loop.module.zero_grad(set_to_none=False)
         super()._before_step()
         self.rounds.before_step(may_skip=False)
 
+    @override
     def _before_update(self, optimizer: Optimizer) -> None:
         super()._before_update(optimizer)
         self.rounds.before_update(optimizer)
 
+    @override
     def _after_update(self, optimizer: Optimizer) -> None:
         if not self.driver.is_clock(optimizer):
             self.rounds.writes.stepped()
         super()._after_update(optimizer)
 
+    @override
     def _after_step(self) -> None:
         super()._after_step()
-        if not self._told_of_loop:
-            self._told_of_loop = True
-            self._tell_of_loop()
-        if self._counts_itself:
+        if not self._has_checked_loop:
+            self._has_checked_loop = True
+            self._check_loop()
+        if self._loop_counts_samples:
             self._forward_hook.remove()  # it splits a compiled graph
         else:
-            self.rounds.add_samples(self._seen or 1)
-        self._seen = 0
+            self.rounds.add_samples(self._forward_samples or 1)
+        self._forward_samples = 0
         with self._stopping():
             self.rounds.after_step()
 
-    def _tell_of_loop(self) -> None:
-        """After the first step, say what this loop gives up."""
+    def _check_loop(self) -> None:
+        """Warn if the loop cannot skip steps, or if its samples cannot be counted."""
         if math.isinf(self.loop.total):
             rank_zero_warn(
                 "this loop counts its own steps, so this machine cannot skip any: if it is slower than the others or joins late, "
                 "it ends later and with another model, and `dopt stop` does not end it; use `for step in run.steps(total)`"
             )
-        if not (self._counts_itself or self._seen):
+        if not (self._loop_counts_samples or self._forward_samples):
             rank_zero_warn(
                 "the loop does not call the model itself, so each step counts as one sample; if machines differ in their batches "
                 "or loops, call run.count(samples) for each batch"
             )
 
+    @override
     def _replace_optimizer(self, position: int, optimizer: Optimizer) -> None:
         super()._replace_optimizer(position, optimizer)
         self.rounds.follow_optimizers()
 
-    # ------------------------------------------------------------------ the run's model
+    # ------------------------------------------------------------------ end
 
-    @property
-    def _is_shown(self) -> bool:
-        return self._shown
-
-    def _show(self, validates: bool) -> None:
-        self.rounds.writes.compare()
-        if validates:
-            self.rounds.before_validation()
-        elif not self.rounds.module_is_as_validated:
-            self.rounds.show()
-        self._shown = True
-
-    def _hide(self) -> None:
-        self._shown = False
-        self.rounds.after_validation()
-
-    def _complete(self) -> None:
-        """The rounds have completed themselves at the last step."""
-
+    @override
     def finish(self) -> None:
         """Contribute the last steps, and leave the run's model on all ranks."""
         if not self.finished:
@@ -242,18 +258,60 @@ class SiteRun(Run):
             self._disconnect()
 
 
+class _ModelOfSites(MeanModel):
+    """Shows the model that all sites share, in place of a mean."""
+
+    _run: SiteRun
+    _shown = False
+
+    @property
+    @override
+    def is_shown(self) -> bool:
+        return self._shown
+
+    @override
+    def show(self, validates: bool) -> None:
+        rounds = self._run.rounds
+        rounds.writes.compare()
+        if validates:
+            rounds.before_validation()
+        elif not rounds.module_is_as_validated:
+            rounds.show()
+        self._shown = True
+
+    @override
+    def hide(self) -> None:
+        self._shown = False
+        self._run.rounds.after_validation()
+
+    @override
+    def complete(self) -> None:
+        """Do nothing: the rounds have completed themselves at the last step."""
+
+
+def _world_size() -> int:
+    """Return the number of ranks, also before they are connected."""
+    if dist.is_initialized():
+        return dist.get_world_size()
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
 def _between_machines(plan: Plan) -> Plan:
     """Return a plan without ``within``: the ranks of a machine are one site anyway."""
     syncs = []
     for sync in plan:
         topology = sync.topology
+        averages_within_sites = isinstance(topology, Sites) and sync.what.slot == "gradients"
         if isinstance(topology, Hierarchical) and isinstance(topology.between, Complete):
             syncs.append(Sync(**sync.arguments() | {"topology": Complete()}))
-        elif not (isinstance(topology, Sites) and sync.what.slot == "gradients"):
+        elif not averages_within_sites:
             syncs.append(sync)
-    return plan if syncs == list(plan) else Plan(**plan.arguments() | {"syncs": syncs})
+    if syncs == list(plan):
+        return plan
+    return Plan(**plan.arguments() | {"syncs": syncs})
 
 
 def _reseed(*numbers: int) -> None:
     """Give this machine random numbers of its own, although the script has set the same seed on all."""
-    torch.manual_seed(key(int(torch.randint(2**62, (), device="cpu")), *numbers))
+    common_seed = int(torch.randint(2**62, (), device="cpu"))
+    torch.manual_seed(key(common_seed, *numbers))

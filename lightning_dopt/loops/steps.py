@@ -34,36 +34,63 @@ class Steps:
         model: The module that the loop calls.
     """
 
-    _before_step: Callable[[], None]
-    _after_step: Callable[[], None]
-    _replace_optimizer: Callable[[int, Optimizer], None]
     _collectives: UserCollectives | None = None
     _may_clip_first = False
     """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
 
     def __init__(self, driver: LoopDriver, model: nn.Module) -> None:
-        self.driver, self.model = driver, model
-        self._begun = self._in_step = self._has_stepped = False
-        self._synced: set[int] = set()  # positions of optimizers
-        self._newest: dict[int, Any] = {}  # by position, the gradient that was written last, and its version then
-        self._hooked: list[Optimizer] = []  # within a step that only the hooks see; a subclass nests them
-        self._unseen = 0
-        self._directs = any(correction.directs for correction in driver.engine.plan.corrections)
+        self.driver = driver
+        self.model = model
+        self._begun = False
+        """Whether :meth:`before_step` has run for the present step."""
+        self._in_step = False
+        self._has_stepped = False
+        self._synced: set[int] = set()
+        """The positions of the optimizers with gradients that are already synchronized in this step."""
+        self._last_gradients: dict[int, tuple[Any, int]] = {}
+        """For each position, the gradient that was written last, and its version at that time."""
+        self._open_calls: list[Optimizer] = []
+        """The open calls of ``step`` that only the global hooks see. They nest if a subclass calls ``super().step()``."""
+        self._unseen_steps = 0
+        self._sync_makes_updates = any(correction.directs for correction in driver.engine.plan.corrections)
+        """Whether the sync turns gradients into updates, so that clipping must come before it."""
         self._needs_forward = bool(driver.engine.corrections) or not driver.engine.begun
-        self._hooks = hooks = ExitStack()
+        """Whether the plan acts before the forward pass."""
+        self._hooks = ExitStack()
+        self._install_hooks()
+
+    def _install_hooks(self) -> None:
+        driver = self.driver
+        hooks = self._hooks
         self._unpatch = [patch(each, step=self._replaced_step(each)) for each in self.optimizers]
         hooks.callback(self._restore_steps)
-        for position, names in enumerate(driver.index.groups):
-            for name in () if driver.idle or self._directs else names:
-                parameter: Any = driver.index.trainable[name]
-                hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(self._note, position)))
-        if (scaler := driver.scaler) is not None:
-            unscale = partial(self._after_sync, scaler.unscale_)
+        if not (driver.idle or self._sync_makes_updates):
+            for position, names in enumerate(driver.index.groups):
+                record = partial(self._record_gradient, position)
+                for name in names:
+                    parameter: Any = driver.index.trainable[name]
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(record))
+        scaler = driver.scaler
+        if scaler is not None:
+            unscale = partial(self._sync_and_unscale, scaler.unscale_)
             hooks.callback(patch(scaler, step=partial(self._step, scaler.step), unscale_=unscale))
         hooks.enter_context(register_optimizer_step_pre_hook(_not_compiled(self._before_any_step)))
         hooks.enter_context(register_optimizer_step_post_hook(_not_compiled(self._after_any_step)))
-        if self._needs_forward:  # only then: a hook splits a compiled graph
+        # A forward hook splits a compiled graph, so only plans that need one get it.
+        if self._needs_forward:
             hooks.enter_context(self._on_forward(lambda *_: self.before_step()))
+
+    def _before_step(self) -> None:
+        """Begin a step that the plan counts."""
+        raise NotImplementedError
+
+    def _after_step(self) -> None:
+        """Run the syncs that are due after a step that the plan counts."""
+        raise NotImplementedError
+
+    def _replace_optimizer(self, position: int, optimizer: Optimizer) -> None:
+        """Continue with another optimizer for the same parameters."""
+        raise NotImplementedError
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -73,7 +100,8 @@ class Steps:
     def _on_forward(self, function: Callable[[Any, Any], None]) -> Any:
         """Call a function with the arguments of each forward pass that trains. Return the handle of the hook."""
 
-        def hook(module: nn.Module, args: Any, options: Any) -> None:  # copies of the module share this function
+        def hook(module: nn.Module, args: Any, options: Any) -> None:
+            # A deep copy of the model has this hook, too.
             if module is self.model and module.training and torch.is_grad_enabled():
                 function(args, options)
 
@@ -91,16 +119,18 @@ class Steps:
                 options["closure"] = self._with_sync(closure, optimizer)
             return self._step(lambda _: original(**options), optimizer)
 
-        vars(step).update(getattr(original, "__dict__", {}), attached=True)  # with the mark of a scheduler
-        return MethodType(step, optimizer)  # a scheduler that is made later needs a bound method
+        # A scheduler marks the method that it has wrapped, and warns if its mark is gone.
+        vars(step).update(getattr(original, "__dict__", {}), attached=True)
+        # A scheduler that is created later needs a bound method.
+        return MethodType(step, optimizer)
 
     def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         self.before_step()
         self._synced.add(self.driver.position(optimizer))
         return self.driver.wrap(closure, optimizer)
 
-    def _note(self, position: int, parameter: Any) -> None:
-        self._newest[position] = (parameter.grad, parameter.grad._version)
+    def _record_gradient(self, position: int, parameter: Any) -> None:
+        self._last_gradients[position] = (parameter.grad, parameter.grad._version)
 
     def before_step(self) -> None:
         """Begin a step. Only needed if the plan acts before the forward pass, and the loop never calls the model itself."""
@@ -117,8 +147,11 @@ class Steps:
         """
         optimizer = optimizer or self.optimizers[0]
         if not self.follows(optimizer) or self.driver.position(optimizer) in self._synced:
-            return backward and backward()
-        if self._needs_forward and not (self._begun or backward) and self.driver.is_clock(optimizer):
+            if backward is None:
+                return None
+            return backward()
+        has_missed_forward = self._needs_forward and not self._begun and backward is None
+        if has_missed_forward and self.driver.is_clock(optimizer):
             raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")
         self.before_step()
         if self.driver.engine.passes == 2:
@@ -128,16 +161,19 @@ class Steps:
         result = self.driver.wrap(backward or (lambda: None), optimizer)()
         position = self.driver.position(optimizer)
         self._synced.add(position)
-        for parameter in optimizer.param_groups[0]["params"] if self._directs and not backward else ():
-            if parameter.grad is not None:
-                self._note(position, parameter)
+        if self._sync_makes_updates and backward is None:
+            for parameter in optimizer.param_groups[0]["params"]:
+                if parameter.grad is not None:
+                    self._record_gradient(position, parameter)
         return result
 
-    def _after_sync(self, method: Callable[[Optimizer], None], optimizer: Optimizer) -> None:
+    def _sync_and_unscale(self, unscale: Callable[[Optimizer], None], optimizer: Optimizer) -> None:
+        # The scaler looks for overflows while it unscales, and must see the gradients that the optimizer will use.
         self.sync_gradients(optimizer)
-        method(optimizer)
+        unscale(optimizer)
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **options: Any) -> Any:
+        """Call the ``step`` of an optimizer or a scaler. A scaler calls the optimizer's itself, which is no second step."""
         if self._in_step or not self.follows(optimizer):
             return step(optimizer, *args, **options)
         self._before_update(optimizer)
@@ -151,21 +187,29 @@ class Steps:
     def _before_update(self, optimizer: Optimizer) -> None:
         if self.driver.scaler is None and not self._has_stepped and _is_called_by_scaler():
             raise RefusalError("attach(scaler=None): a GradScaler skips steps on some ranks only; pass it as scaler")
-        position = self.driver.position(optimizer)
-        gradient, version = self._newest.get(position, (None, 0))
-        is_changed = gradient is not None and gradient._version != version and not self._may_clip_first
-        if is_changed and (position in self._synced) == self._directs:
-            when = "before" if self._directs else "after"  # the sync of such a plan makes steps of the gradients
-            raise RefusalError(f"attach: this plan needs gradients to be clipped or scaled {when} run.sync_gradients()")
+        self._check_order_of_clipping(self.driver.position(optimizer))
         self.sync_gradients(optimizer)
-        self._in_step = self._has_stepped = True
+        self._in_step = True
+        self._has_stepped = True
         if self._collectives is not None:
             self._collectives.before_optimizer()
+
+    def _check_order_of_clipping(self, position: int) -> None:
+        """Refuse a loop that has changed its gradients in place on the wrong side of their sync."""
+        gradient, version = self._last_gradients.get(position, (None, 0))
+        is_changed = gradient is not None and gradient._version != version
+        if not is_changed or self._may_clip_first:
+            return
+        is_synced = position in self._synced
+        if self._sync_makes_updates and is_synced:
+            raise RefusalError("attach: this plan needs gradients to be clipped or scaled before run.sync_gradients()")
+        if not self._sync_makes_updates and not is_synced:
+            raise RefusalError("attach: this plan needs gradients to be clipped or scaled after run.sync_gradients()")
 
     def _end_update(self, optimizer: Optimizer) -> None:
         position = self.driver.position(optimizer)
         self._in_step = False
-        self._newest.pop(position, None)
+        self._last_gradients.pop(position, None)
         self._synced.discard(position)
 
     def _after_update(self, optimizer: Optimizer) -> None:
@@ -174,7 +218,8 @@ class Steps:
         self.driver.writes.stepped()
         if not self.driver.is_clock(optimizer):
             return
-        self._begun, self._unseen = False, 0
+        self._begun = False
+        self._unseen_steps = 0
         if self._collectives is not None and self._collectives.after_step():
             self._collectives = None  # one warning is enough
         self._after_step()
@@ -185,7 +230,7 @@ class Steps:
         """Return whether an optimizer belongs to the run. A new one with the parameters of an attached one takes its place."""
         if optimizer in self.optimizers:
             return True
-        if not self._is_other(optimizer):
+        if not self._is_independent(optimizer):
             return False
         trained = self._trained_by(optimizer)
         for position, attached in enumerate(self.optimizers):
@@ -196,7 +241,7 @@ class Steps:
                 return True
         return False
 
-    def _is_other(self, optimizer: Optimizer) -> bool:
+    def _is_independent(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer neither belongs to another run, nor wraps one of this run."""
         wraps = any(part is attached for part in vars(optimizer).values() for attached in self.optimizers)
         return not (wraps or hasattr(optimizer.step, "attached"))
@@ -207,33 +252,35 @@ class Steps:
     def _before_any_step(self, optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Begin a step that has not passed the replaced method, such as the first of a new optimizer."""
         if self._in_step:
-            if optimizer in self._hooked:
-                self._hooked.append(optimizer)
+            if optimizer in self._open_calls:
+                self._open_calls.append(optimizer)
             return None
         if not self.follows(optimizer):
             self._count_unseen(optimizer)
             return None
+        # The first of the arguments is the optimizer itself.
         closure = args[1] if len(args) > 1 else options.get("closure")
         if closure is not None:
-            args, options = args[:1], options | {"closure": self._with_sync(closure, optimizer)}
+            args = args[:1]
+            options = options | {"closure": self._with_sync(closure, optimizer)}
         self._before_update(optimizer)
-        self._hooked.append(optimizer)
+        self._open_calls.append(optimizer)
         return args, options
 
     def _after_any_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if optimizer not in self._hooked:
+        if optimizer not in self._open_calls:
             return
-        self._hooked.pop()
-        if not self._hooked:
+        self._open_calls.pop()
+        if not self._open_calls:
             self._end_update(optimizer)
             self._after_update(optimizer)
 
     def _count_unseen(self, optimizer: Optimizer) -> None:
         of_model = set(map(id, self.driver.module.parameters()))
-        if self._is_other(optimizer) and not of_model.isdisjoint(self._trained_by(optimizer)):
-            self._unseen += 1
-        if self._unseen >= UNSEEN_STEPS:
-            self._unseen = 0
+        if self._is_independent(optimizer) and not of_model.isdisjoint(self._trained_by(optimizer)):
+            self._unseen_steps += 1
+        if self._unseen_steps >= UNSEEN_STEPS:
+            self._unseen_steps = 0
             raise RefusalError(
                 f"attach: a new {type(optimizer).__name__} trains other parameters of the model than the attached optimizer, "
                 "which no longer steps, so nothing is exchanged; call run.finish(), then attach the new optimizer"
@@ -245,5 +292,15 @@ def _not_compiled(function: Callable[..., Any]) -> Any:
 
 
 def _is_called_by_scaler() -> bool:
-    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "step")
-    return any(isinstance(caller, torch.amp.GradScaler) and caller.is_enabled() for caller in callers)
+    """Return whether the ``step`` of an enabled ``GradScaler`` is among the callers.
+
+    Only the stack shows a scaler that ``attach`` was not given. ``GradScaler`` has no hooks, and leaves no trace on an optimizer
+    unless that is fused. The other way would be to replace its ``step`` for the whole process. The stack is read at the first
+    step only, and can only lead to a refusal.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "step":
+            caller = frame.f_locals.get("self")
+            if isinstance(caller, torch.amp.GradScaler) and caller.is_enabled():
+                return True
+    return False

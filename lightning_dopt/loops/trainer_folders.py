@@ -10,11 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.own_paths import OwnPaths
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.loops.startup import node_rank
 
 FILE = "lightning_dopt.ckpt"
 """In the folder of a checkpoint; written last, when the files of all ranks are complete."""
@@ -24,7 +27,7 @@ STATE = "trainer_state.json"
 
 
 @dataclass
-class _Ranks:
+class _RanksBeforeRun:
     """The ranks before there is a run."""
 
     global_rank: int
@@ -37,6 +40,7 @@ class _Ranks:
 class OwnFolders(OwnPaths):
     """Keeps the file of a rank in the checkpoint that the Trainer has written on its disk, whatever the ``output_dir``."""
 
+    @override
     def learn(self, first: str, own: str, first_bases: list[str]) -> None:
         """Take the folder of rank 0 only on its disk."""
         super().learn(first, own, first_bases)
@@ -46,13 +50,14 @@ class OwnFolders(OwnPaths):
 
 def disks_of(rank: int, size: int) -> Disks:
     """Return the disks of all ranks."""
-    node = int(os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK", rank)))
-    return Disks(_Ranks(rank, node), together=size > 1)
+    return Disks(_RanksBeforeRun(rank, node_rank(rank)), together=size > 1)
 
 
 def is_first_on_disk(disks: Disks, folder: Path) -> bool:
     """Return whether this rank writes the Trainer's own files: each disk needs them, and two ranks must not race. Collective."""
-    own = folder / f".{disks.gather(uuid.uuid4().hex)[0]}.{disks.ranks.global_rank:06d}"
+    # Each rank creates a marker, and then sees the markers of the ranks that share its disk.
+    tag = disks.gather(uuid.uuid4().hex)[0]
+    own = folder / f".{tag}.{disks.ranks.global_rank:06d}"
     disks.agreed(f"cannot write {folder}", partial(own.mkdir, parents=True))
     first = disks.agreed(f"cannot read {folder}", lambda: min(folder.glob(f"{own.stem}.*")))
     own.rmdir()
@@ -77,7 +82,8 @@ def to_resume(disks: Disks, folder: Path, wanted: Any) -> str | None:
             rank_zero_warn(f"resume_from_checkpoint=True: {folder} has no checkpoint, so training begins")
             return None
     state = disks.agreed(f"cannot resume from {wanted}", Path(wanted, STATE).read_text)
-    if len(set(disks.gather(json.loads(state)["global_step"]).values())) > 1:
+    steps = disks.gather(json.loads(state)["global_step"])
+    if len(set(steps.values())) > 1:
         raise RefusalError(f"resume_from_checkpoint={str(wanted)!r}: ranks were given different steps; pass True")
     return str(wanted)
 
@@ -91,15 +97,17 @@ def _newest(disks: Disks, folder: Path) -> Path | None:
         checkpoint = folder / f"checkpoint-{step}"
         files = [found.get(step, []) for found in of_ranks]
         anywhere = {name for names in files for name in names}
-        is_foreign = _REPLICAS not in anywhere and STATE in anywhere
-        if FILE in anywhere or (is_foreign and all(STATE in names for names in files)):
+        is_without_plan = _REPLICAS not in anywhere and STATE in anywhere
+        is_on_all_disks = all(STATE in names for names in files)
+        if FILE in anywhere or (is_without_plan and is_on_all_disks):
             if passed_over:
                 rank_zero_warn(f"resumes from {checkpoint}; not complete on all nodes: {', '.join(passed_over)}")
             return checkpoint
         passed_over.append(checkpoint.name)
-        if is_foreign and on_some_disks is None:
+        if is_without_plan and on_some_disks is None:
             on_some_disks = checkpoint
-    return on_some_disks  # it is refused: a new start would write over it
+    # The caller refuses a checkpoint that some disks lack. That is better than a new start, which would overwrite it.
+    return on_some_disks
 
 
 def _contents(folder: Path) -> dict[int, list[str]]:

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt.errors import RefusalError
 
 _COMPILED = "_orig_mod"
-"""The attribute under which the result of ``torch.compile`` holds its module."""
+"""The attribute under which the result of ``torch.compile`` keeps its module."""
 
 
 def plain_name(name: str) -> str:
@@ -31,8 +31,12 @@ def state_of(owner: Any, left_out: Collection[str] = ()) -> Any:
         return owner.state_dict()
     names = set(map(plain_name, left_out))
     whole = uncompiled(owner).state_dict()
-    state = OrderedDict((plain_name(name), value) for name, value in whole.items() if not _is_within(name, names))
-    vars(state).update(vars(whole))  # the versions of the layers
+    state = OrderedDict()
+    for name, value in whole.items():
+        if not _is_within(name, names):
+            state[plain_name(name)] = value
+    # torch keeps the versions of the layers in an attribute of the dictionary.
+    vars(state).update(vars(whole))
     return state
 
 
@@ -42,8 +46,10 @@ def load_state(owner: Any, state: Any, strict: bool = True) -> None:
         owner.load_state_dict(state)
         return
     module = uncompiled(owner)
-    names = {plain_name(name): name for name in module.state_dict(keep_vars=True)}
-    renamed = OrderedDict((names.get(plain_name(name), name), value) for name, value in state.items())
+    present_names = {plain_name(name): name for name in module.state_dict(keep_vars=True)}
+    renamed = OrderedDict()
+    for name, value in state.items():
+        renamed[present_names.get(plain_name(name), name)] = value
     vars(renamed).update(getattr(state, "__dict__", {}))
     module.load_state_dict(renamed, strict=strict)
 
@@ -59,7 +65,7 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-class Weights:
+class TrainedWeights:
     """A model, and the parameters that its optimizers train besides, such as those of a loss.
 
     Args:
@@ -72,19 +78,19 @@ class Weights:
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         self.model = uncompiled(model)
-        held = {id(parameter): parameter for each in optimizers for parameter in parameters_of(each)}
-        own = set(map(id, self.model.parameters()))
-        self.others = [parameter for key, parameter in held.items() if key not in own]
+        optimized = {id(parameter): parameter for each in optimizers for parameter in parameters_of(each)}
+        in_model = set(map(id, self.model.parameters()))
+        self.others = [parameter for key, parameter in optimized.items() if key not in in_model]
         self.module = self.model
-        """Holds all weights, for the plan."""
+        """A module with all weights, for the plan."""
         if not self.others:
             return
-        named = self.model.named_parameters()
-        if name := next((name for name, p in named if p.requires_grad and id(p) not in held), None):
-            raise RefusalError(
-                f"attach: an optimizer has parameters that the model lacks, and none has the model's {name!r}; make the "
-                "optimizer when the model is complete, or freeze the weights that it shall not train"
-            )
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and id(parameter) not in optimized:
+                raise RefusalError(
+                    f"attach: an optimizer has parameters that the model lacks, and none has the model's {name!r}; make the "
+                    "optimizer when the model is complete, or freeze the weights that it shall not train"
+                )
         if not all(isinstance(each, nn.Parameter) for each in self.others):
             raise RefusalError("attach: an optimizer trains a plain tensor outside the model; make it an nn.Parameter")
         self.module = nn.ModuleDict({"model": self.model, "others": nn.ParameterList(self.others)})
@@ -96,7 +102,9 @@ class Weights:
 
     def state_of_others(self) -> dict[str, Any]:
         """Return views of the parameters outside the model, if there are any."""
-        return {"other_parameters": [each.detach() for each in self.others]} if self.others else {}
+        if not self.others:
+            return {}
+        return {"other_parameters": [each.detach() for each in self.others]}
 
     def load_state_dict(self, state: Mapping[str, Any], strict: bool) -> None:
         """Load the result of :meth:`state_dict`."""

@@ -1,0 +1,98 @@
+"""Check the arguments of ``attach``, and connect the ranks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from lightning_dopt.comm import groups
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.plan import Plan
+from lightning_dopt.processes import failure, rendezvous
+from lightning_dopt.strategies.base import machines
+from lightning_dopt.strategies.sites import hosted
+
+_COMMUNICATING_CLASSES = {
+    "DTensor",
+    "DataParallel",
+    "DeepSpeedEngine",
+    "DistributedDataParallel",
+    "FSDPModule",
+    "FullyShardedDataParallel",
+    "SyncBatchNorm",
+    "ZeroRedundancyOptimizer",
+}
+
+
+def is_address(plan: Any) -> bool:
+    """Return whether the argument for a plan is a folder or a bucket."""
+    return isinstance(plan, os.PathLike) or (isinstance(plan, str) and "/" in plan)
+
+
+def is_site(plan: Any, url: Any) -> bool:
+    """Return whether these arguments make the ranks one machine of a hosted run or at a bucket."""
+    return url is not None or is_address(plan) or hosted.is_launched()
+
+
+def unwrap_optimizers(given: Any, scaler: Any) -> tuple[list[Optimizer], Any]:
+    """Return one or several optimizers as a list without the wrappers of accelerate, and their loss scaler if it is enabled."""
+    if not isinstance(given, Sequence):
+        given = [given]
+    optimizers = []
+    for optimizer in given:
+        # The wrapper's step() is called for each accumulated batch, so it does not tell the real steps.
+        if type(optimizer).__name__ == "AcceleratedOptimizer":
+            scaler = scaler or optimizer.scaler
+            optimizer = optimizer.optimizer
+        optimizers.append(optimizer)
+    if scaler is not None and not scaler.is_enabled():
+        scaler = None
+    return optimizers, scaler
+
+
+def refuse_unsuitable(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Refuse a model or optimizers that communicate by themselves, or that belong to another run."""
+    class_names: set[str] = set()
+    for part in (*model.modules(), *model.parameters(), *optimizers):
+        class_names.update(cls.__name__ for cls in type(part).__mro__)
+    found = class_names & _COMMUNICATING_CLASSES
+    if found:
+        raise RefusalError(f"attach: {max(found)} communicates in every step; give a plain model and optimizer instead")
+    if any(hasattr(optimizer.step, "attached") for optimizer in optimizers):
+        raise RefusalError("attach: the optimizer belongs to another run; call finish() of that run first")
+
+
+def node_rank(global_rank: int) -> int:
+    """Return the number that the launcher has given this node. Without one, each rank counts as a node."""
+    return int(os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK", global_rank)))
+
+
+def connect_ranks(device: torch.device, timeout: timedelta, plan: Plan) -> None:
+    """Create the default process group, unless there is one. Without torchrun's variables, it has only this process."""
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    if dist.is_initialized():
+        return
+    failure.warn_of_stale_addresses()
+    options: dict[str, Any] = {}
+    if "WORLD_SIZE" not in os.environ:
+        options = {"store": dist.HashStore(), "rank": 0, "world_size": 1}  # type: ignore[attr-defined]
+    place = rendezvous.Place.of_environment()
+    backend = _backend(device, place, plan)
+    with rendezvous.connecting(place, timeout, backend == "gloo"):
+        dist.init_process_group(backend, timeout=timeout, **options)
+
+
+def _backend(device: torch.device, place: rendezvous.Place | None, plan: Plan) -> str:
+    if place is not None and not place.one_machine and machines.crosses_by_gloo(plan, place.size):
+        return "gloo"
+    if device.type == "cuda":
+        return groups.fastest_backend(device)
+    return "gloo"
