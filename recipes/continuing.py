@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
+from typing_extensions import override
 
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.data import PartitionSampler
@@ -21,22 +22,28 @@ def continuing(sampler: PartitionSampler, trainer: Trainer | None, batch_size: i
 
 
 def loader_class(sampler: PartitionSampler) -> type[DataLoader[Any]]:
-    """Return the class of a loader with processes for a sampler."""
-    return _LazyLoader if isinstance(sampler, _Continuing) else DataLoader
+    """Return the class of loader to use with this sampler, if the loader has worker processes."""
+    if isinstance(sampler, _Continuing):
+        return _LazyLoader
+    return DataLoader
 
 
 class _Continuing(PartitionSampler):
     def __init__(self, sampler: PartitionSampler, progress: Any, batch_size: int) -> None:
         super().__init__(sampler.indices, sampler.seed, sampler.shuffle, sampler.length)
-        self._progress, self._batch_size = progress, batch_size
+        self._progress = progress
+        self._batch_size = batch_size
 
+    @override
     def __iter__(self) -> Iterator[int]:
-        # A generator: Lightning begins a pass before it restores its counters and sets the epoch.
-        yield from islice(super().__iter__(), self._progress.current.ready * self._batch_size, None)
+        # As a generator, this runs at the first batch. Lightning calls `iter` before it restores its counters and the epoch.
+        trained = self._progress.current.ready * self._batch_size
+        yield from islice(super().__iter__(), trained, None)
 
 
 class _LazyLoader(DataLoader[Any]):
     """Starts its processes at the first batch: they ask the sampler for indices at once."""
 
+    @override
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         yield from super().__iter__()

@@ -7,6 +7,8 @@ import signal
 import threading
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt.checkpoints._private_loops import has_stages
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
@@ -30,49 +32,56 @@ class LastCheckpoint(ModelCheckpoint):
     def __init__(self, dirpath: str, every_n_train_steps: int = 500) -> None:
         every = check_int("LastCheckpoint", "every_n_train_steps", every_n_train_steps, 1)
         super().__init__(dirpath, save_last=True, save_top_k=0, every_n_train_steps=every, enable_version_counter=False)
-        self._stops = False
-        self._tells = False
+        self._handles_signal = False
+        self._announces_signal = False
         self._signaled = False
         self._step = 0
 
+    @override
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Correct the counters of a save at the end of a batch, with which Lightning's own strategies would repeat batches."""
         if "loops" not in checkpoint or isinstance(trainer.strategy, BaseStrategy):
             return
         loop = checkpoint["loops"]["fit_loop"]
         for span in ("current", "total"):
-            epochs, batches = loop["epoch_progress"][span], loop["epoch_loop.batch_progress"][span]
+            epochs = loop["epoch_progress"][span]
+            batches = loop["epoch_loop.batch_progress"][span]
             if batches["completed"] < batches["processed"]:
                 # A run that was resumed at the end of an epoch has not counted the start of the next one.
                 epochs["ready"] = epochs["started"] = epochs["processed"] + 1
                 if not has_stages(trainer):  # later versions complete the batch by themselves
                     batches["completed"] = batches["processed"]
 
+    @override
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Handle SIGTERM for Lightning's own strategies, such as DDP, whose ranks would stop at different steps.
 
         Lightning restores the handler after ``fit``. The strategies of this package save and stop by themselves.
         """
         super().on_train_start(trainer, pl_module)
-        self._stops = not isinstance(trainer.strategy, BaseStrategy)
-        self._tells = trainer.local_rank == 0
-        self._signaled, self._step = False, trainer.global_step
-        if self._stops and threading.current_thread() is threading.main_thread():
+        self._handles_signal = not isinstance(trainer.strategy, BaseStrategy)
+        self._announces_signal = trainer.local_rank == 0
+        self._signaled = False
+        self._step = trainer.global_step
+        if self._handles_signal and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_signal)
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        if not self._signaled and self._tells:
+        if not self._signaled and self._announces_signal:
             say(TERMINATED)
         self._signaled = True
 
+    @override
     def on_train_batch_end(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         """Save if it is time to. After SIGTERM on any rank, all save and stop when the optimizer has stepped."""
         super().on_train_batch_end(trainer, *args, **kwargs)
-        stepped, self._step = trainer.global_step > self._step, trainer.global_step
-        if self._stops and stepped and trainer.strategy.reduce_boolean_decision(self._signaled, all=False):
+        stepped = trainer.global_step > self._step
+        self._step = trainer.global_step
+        if self._handles_signal and stepped and trainer.strategy.reduce_boolean_decision(self._signaled, all=False):
             self._save(trainer)
             raise SIGTERMException
 
+    @override
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Save the final model, with its own validation loss: the module's hook would come too late for that."""
         if isinstance(pl_module, WholeRun):

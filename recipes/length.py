@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torchmetrics import Metric
+from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import DifferentialPrivacy
@@ -38,10 +39,15 @@ class WholeRun(LightningModule):
     def __init__(self, default_epochs: int | None = None, default_steps: int | None = None) -> None:
         super().__init__()
         owner = type(self).__name__
-        self.default_epochs = None if default_epochs is None else check_int(owner, "default_epochs", default_epochs, 1)
-        self.default_steps = None if default_steps is None else check_int(owner, "default_steps", default_steps, 1)
-        self._before_the_end: tuple[bool, int | None] | None = None
-        self._validated: list[float] | None = None
+        if default_epochs is not None:
+            default_epochs = check_int(owner, "default_epochs", default_epochs, 1)
+        if default_steps is not None:
+            default_steps = check_int(owner, "default_steps", default_steps, 1)
+        self.default_epochs = default_epochs
+        self.default_steps = default_steps
+        self._trainer_settings: tuple[bool, int | None] | None = None
+        """The Trainer's ``should_stop`` and ``check_val_every_n_epoch``, while they are changed for the last validation."""
+        self._validated_norms: list[float] | None = None
         """Norms of the weights in the validation after the last batch, if the strategy may still change them."""
         self.initial_metrics: dict[str, float] = {}
         """The result of the validation before training, also after a resume; empty if there was none."""
@@ -49,8 +55,9 @@ class WholeRun(LightningModule):
         """The result of the last validation, under its step."""
 
     @property
+    @override
     def trainer(self) -> Trainer:
-        """See ``LightningModule``. When the first hook runs, Lightning has replaced a missing length by 1000 epochs."""
+        """The Trainer. The setter gives it the length: by the first hook, Lightning has set a missing one to 1000 epochs."""
         return super().trainer
 
     @trainer.setter
@@ -60,27 +67,32 @@ class WholeRun(LightningModule):
             trainer.fit_loop.max_epochs = self.default_epochs
             trainer.fit_loop.epoch_loop.max_steps = self.default_steps or -1
 
+    @override
     def on_fit_start(self) -> None:
         """Reset the metrics: an earlier ``validate`` has left states of the inference mode, which a fit cannot update."""
         for module in self.modules():
             if isinstance(module, Metric):
                 module.reset()
 
+    @override
     def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Validate after the last batch, whatever the interval is. Lightning does so for a run that is told to stop."""
         trainer = self.trainer
         in_last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
         ends = trainer.should_stop or in_last_batch or 0 < trainer.max_steps <= trainer.global_step
-        if ends and trainer.enable_validation and self._before_the_end is None:
-            self._before_the_end = trainer.should_stop, trainer.check_val_every_n_epoch
-            trainer.should_stop, trainer.check_val_every_n_epoch = True, 1
+        if ends and trainer.enable_validation and self._trainer_settings is None:
+            self._trainer_settings = trainer.should_stop, trainer.check_val_every_n_epoch
+            trainer.should_stop = True
+            trainer.check_val_every_n_epoch = 1
 
+    @override
     def on_validation_start(self) -> None:
         """Note the weights that the last validation measures."""
-        if self._before_the_end is not None:
+        if self._trainer_settings is not None:
             self._restore_trainer()
-            self._validated = self._norms() if self._ends_with_round() else None
+            self._validated_norms = self._norms() if self._ends_with_round() else None
 
+    @override
     def on_validation_end(self) -> None:
         """Keep the metrics for the model card. Those of a private run must not be published."""
         trainer = self.trainer
@@ -92,6 +104,7 @@ class WholeRun(LightningModule):
         elif trainer.num_sanity_val_steps == math.inf and not trainer.global_step:
             self.initial_metrics = metrics
 
+    @override
     def on_train_start(self) -> None:
         """Log the validation before training, unless this machine has joined a run that is further."""
         if self.initial_metrics and not self.trainer.global_step:
@@ -99,18 +112,19 @@ class WholeRun(LightningModule):
             for logger in self.trainer.loggers:
                 logger.log_metrics(dict(self.initial_metrics), step=0)
 
+    @override
     def on_train_epoch_end(self) -> None:
         """Restore the Trainer, if there was nothing to validate on."""
         self._restore_trainer()
 
     def _restore_trainer(self) -> None:
         """Give the Trainer its settings back: the run was not stopped early."""
-        if self._before_the_end is not None:
-            self.trainer.should_stop, self.trainer.check_val_every_n_epoch = self._before_the_end
-            self._before_the_end = None
+        if self._trainer_settings is not None:
+            self.trainer.should_stop, self.trainer.check_val_every_n_epoch = self._trainer_settings
+            self._trainer_settings = None
 
+    @override
     def on_train_end(self) -> None:
-        """See :meth:`validate_final_model`."""
         self.validate_final_model()
 
     def validate_final_model(self) -> None:
@@ -118,8 +132,13 @@ class WholeRun(LightningModule):
 
         Lightning's loop cannot do it: the strategy's hooks would swap in the mean of replicas that have ended.
         """
-        trainer, validated, self._validated = self.trainer, self._validated, None
-        if validated is None or not trainer.strategy.reduce_boolean_decision(validated != self._norms(), all=False):
+        trainer = self.trainer
+        validated = self._validated_norms
+        self._validated_norms = None
+        if validated is None:
+            return
+        has_changed = validated != self._norms()
+        if not trainer.strategy.reduce_boolean_decision(has_changed, all=False):
             return
         loader = CombinedLoader(trainer.val_dataloaders).flattened[0]
         rank_zero_info("The last round has changed the model: validating it again")
@@ -174,6 +193,7 @@ class WholeRun(LightningModule):
             card["data"] = trainer.datamodule.card_facts()
         return dict(json.loads(json.dumps(card, default=str)))
 
+    @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take over the first and the last validation of the run."""
         self._last_metrics = dict(checkpoint.get(export.KEY, {}).get("card", {}).get("metrics", {}))

@@ -1,6 +1,6 @@
 """The doubled default learning rate that runs of 0.1.0 had under ``slow_link``, and keep when they continue.
 
-A checkpoint restores the rate by itself, apart from the two cases here.
+A checkpoint restores the learning rate by itself, apart from the two cases here.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from lightning_dopt.strategies import PlannedStrategy, ShardedSiteStrategy, Site
 def rate_factor(trainer: Trainer) -> float:
     """Return 2 for a site that joins such a run, else 1."""
     strategy = trainer.strategy
-    return 2.0 if isinstance(strategy, SiteStrategy | ShardedSiteStrategy) and strategy.began_earlier else 1.0
+    if isinstance(strategy, SiteStrategy | ShardedSiteStrategy) and strategy.began_earlier:
+        return 2.0
+    return 1.0
 
 
 def planned_factor(trainer: Trainer) -> float:
@@ -20,4 +22,6 @@ def planned_factor(trainer: Trainer) -> float:
     strategy = trainer.strategy
     if not isinstance(strategy, PlannedStrategy) or strategy.method != "slow_link" or strategy.engine is None:
         return 1.0
-    return 1.0 if any(sync.isotropic for sync in strategy.engine.plan) else 2.0
+    if any(sync.isotropic for sync in strategy.engine.plan):
+        return 1.0
+    return 2.0

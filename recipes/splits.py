@@ -60,4 +60,8 @@ def split_of_path(names: Iterable[str], *, alone: bool = False) -> str | None:
     outermost = next(filter(None, (split_of(name, alone=alone) for name in names)), None)
     if outermost != "train":
         return outermost
-    return next((split for name in names if (split := split_of(name, alone=True)) in ("val", "test")), "train")
+    for name in names:
+        split = split_of(name, alone=True)
+        if split in ("val", "test"):
+            return split
+    return "train"

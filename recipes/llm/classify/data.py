@@ -1,4 +1,4 @@
-"""The data module of ``llm/classify``: texts or pairs of texts with labels, from the files of each site."""
+"""The data module of ``llm/classify``: texts or pairs of texts with labels, from the files of each rank."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from ...given_classes import spelled
 from ...sites import PAD, InputError, can_compare, gather
 from ...wording import listed
 from ..finetune import files, preview, rows
-from ..finetune.data import Split, TextData
+from ..finetune.data import TextData
+from ..finetune.dataset import Split
 from ..finetune.examples import Maker
 from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED, Example, Examples

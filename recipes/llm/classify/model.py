@@ -21,8 +21,8 @@ from lightning_dopt.tools import check_float, check_int
 from ...length import WholeRun
 from ...sites import InputError, on_every_rank
 from ..finetune import runs
-from ..finetune.data import another_run
 from ..finetune.pretrained import Tokenization
+from ..finetune.runs import another_run
 from ..finetune.stored import IGNORED
 from . import network
 from .data import LabeledTexts
@@ -173,7 +173,7 @@ class TextClassifier(WholeRun):
         usual = 5e-4 if self.lora else 5e-5
         return runs.optimizer(self, self.lr, usual, self.weight_decay, self.warmup)
 
-    def _run(self) -> runs.Run:
+    def _run(self) -> runs.RunIdentity:
         options = {"lora": self.lora, "lr": self.lr, "warmup": self.warmup, "weight_decay": self.weight_decay}
         options |= self._lora_options
         return {"name": self.name, "pretrained": self._pretrained, "options": options, "classes": self.label_names}

@@ -59,12 +59,12 @@ def key(files: Iterable[Path], options: Any, kinds: Iterable[type]) -> str:
         kinds: Classes that read and tokenize. The source of their packages counts, so no update finds stale tokens.
     """
     folders = {Path(inspect.getfile(each)).parent for each in (readers, Examples, *kinds)}
-    sources = sorted(_digest(source) for folder in folders for source in folder.glob("*.py"))
-    contents = [[readers.suffix(file), _digest(file)] for file in files]
+    sources = sorted(_hash_of(source) for folder in folders for source in folder.glob("*.py"))
+    contents = [[readers.suffix(file), _hash_of(file)] for file in files]
     return hashlib.sha256(json.dumps([contents, options, sources]).encode()).hexdigest()[:32]
 
 
-def _digest(file: Path) -> str:
+def _hash_of(file: Path) -> str:
     total = hashlib.sha256()
     with file.open("rb") as stream:
         while block := stream.read(1 << 20):
@@ -90,6 +90,7 @@ def cached(entry: Path, write: Callable[[Path], None]) -> Examples:
     try:
         if not stored.is_whole(entry):
             with _lock(entry):
+                # The process that had the lock before may have written the entry.
                 if not stored.is_whole(entry):
                     _write(entry, write)
     except OSError as error:
@@ -111,7 +112,7 @@ def _lock(entry: Path) -> Any:
 def _write(entry: Path, write: Callable[[Path], None]) -> None:
     for remains in (entry, *entry.parent.glob(f"{entry.name}.part*")):
         shutil.rmtree(remains, ignore_errors=True)
-    # Its own name keeps two writers apart where locks do not work. Only its owner may read it.
+    # A temporary folder keeps two writers apart where locks do not work, and only its owner may read it.
     with tempfile.TemporaryDirectory(prefix=f"{entry.name}.part", dir=entry.parent, ignore_cleanup_errors=True) as part:
         write(Path(part))
         if not stored.is_whole(entry):

@@ -53,15 +53,26 @@ class ChatTokens:
     def __init__(self, tokenizer: Any, needed: int | None = None) -> None:
         self.needed = needed
         self.tokenizer = tokenizer
-        given = tokenizer.chat_template or plain_template(tokenizer)
-        sources = given if isinstance(given, dict) else {"default": given}
+        sources = tokenizer.chat_template or plain_template(tokenizer)
+        if not isinstance(sources, dict):
+            sources = {"default": sources}
         if "default" not in sources:
             raise RefusalError(f"the model has the templates {', '.join(sources)}: give one with --model.chat_template")
         self.template = Template(tokenizer, sources["default"])
-        self.tool_template = Template(tokenizer, sources["tool_use"]) if "tool_use" in sources else self.template
+        self.tool_template = self.template
+        if "tool_use" in sources:
+            self.tool_template = Template(tokenizer, sources["tool_use"])
         self.ends = list(dict.fromkeys([*self.template.ends, *self.tool_template.ends, tokenizer.eos_token]))
         """The tokens at which the trained model must stop."""
-        self._end = re.compile(rf"\s*(?:{'|'.join(map(re.escape, sorted(self.ends, key=len, reverse=True)))})")
+        longest_first = sorted(self.ends, key=len, reverse=True)
+        any_end = "|".join(map(re.escape, longest_first))
+        self._end = re.compile(rf"\s*(?:{any_end})")
+
+    def template_for(self, chat: Chat) -> Template:
+        """Return the template that writes a chat."""
+        if chat.tools:
+            return self.tool_template
+        return self.template
 
     def __call__(self, chat: Chat) -> list[Tokens]:
         """Return the examples of a chat; most chats have one.
@@ -70,16 +81,17 @@ class ChatTokens:
             LostError: the template loses something that cannot be put back.
             UnspellableError: the tokenizer does.
         """
-        template = self.tool_template if chat.tools else self.template
+        template = self.template_for(chat)
         if template.repeats:
             raise LostError("writes each answer twice")
         messages = [self._bare(message) for message in chat.messages]
-        waiting = [k for k, message in enumerate(messages) if is_answer(message)]
+        remaining = [k for k, message in enumerate(messages) if is_answer(message)]
         examples = []
-        while waiting:
-            draft = self._draft(template, Chat(messages[: waiting[-1] + 1], chat.tools), waiting)
+        # Each example ends with the last answer that is left, and also trains the earlier ones that the template keeps whole.
+        while remaining:
+            draft = self._draft(template, Chat(messages[: remaining[-1] + 1], chat.tools), remaining)
             examples.append(self._tokens(draft, messages))
-            waiting = [k for k in waiting if k not in draft.answers]
+            remaining = [k for k in remaining if k not in draft.answers]
         return examples[::-1]
 
     def _bare(self, message: Message) -> Message:
@@ -89,7 +101,8 @@ class ChatTokens:
             content = content.removeprefix(self.tokenizer.bos_token)
         if message["role"] != "assistant":
             return {**message, "content": content}
-        while end := next((end for end in self.ends if content.rstrip().endswith(end)), None):
+        while self._is_ended(content):
+            end = next(end for end in self.ends if content.rstrip().endswith(end))
             content = content.rstrip().removesuffix(end)
         if is_answer(message) and any(end in content for end in self.ends):
             raise UnspellableError("the token that ends an answer within an answer")
@@ -97,36 +110,40 @@ class ChatTokens:
 
     # ------------------------------------------------------------------ text
 
-    def _draft(self, template: Template, chat: Chat, waiting: list[int]) -> _Draft:
-        """Write a chat that ends with an answer, and find those of the waiting answers that have lost nothing."""
-        last, answer = waiting[-1], chat.messages[-1]
-        messages = [_guarded(message) if k in waiting else message for k, message in enumerate(chat.messages)]
+    def _draft(self, template: Template, chat: Chat, remaining: list[int]) -> _Draft:
+        """Write a chat that ends with an answer, and find those of the remaining answers that have lost nothing."""
+        last = remaining[-1]
+        answer = chat.messages[-1]
+        messages = list(chat.messages)
+        for k in remaining:
+            messages[k] = _guarded(messages[k])
         text = template.write(messages, chat.tools)
-        spans = self._spans(template, messages, chat.tools, text, waiting)
+        spans = self._spans(template, messages, chat.tools, text, remaining)
         start, end = spans.pop(last)
+
         if written.lost_from(answer, text[start:end]):
             mended, (start, end) = self._verbatim(template, messages, chat.tools, answer)
-            if lost := written.lost_from(answer, mended[start:end]):
+            lost = written.lost_from(answer, mended[start:end])
+            if lost:
                 raise LostError(f"{lost} of message {last + 1}")
-            spans = {k: span for k, span in spans.items() if text[: span[1]] == mended[: span[1]]}
+            # The span of an earlier answer stays valid only if the text up to its end is the same.
+            spans = {k: span for k, span in spans.items() if text[: span.end] == mended[: span.end]}
             text = mended
-        for k, message in enumerate(chat.messages[:-1]):
-            if k not in waiting and written.lacks(text, message):
-                what = "with a tool call" if "tool_calls" in message else f"of the role {message['role']!r}"
-                raise LostError(f"leaves out message {k + 1}, {what}")
+        _check_context(text, chat, remaining)
+
         if not self._is_ended(text[start:end]):
             closing = template.call_closing if "tool_calls" in answer else template.ends[0]
             text = text[:end] + closing
             end = len(text)
-        whole = {
-            k: span
-            for k, span in spans.items()
-            if span[1] <= start and self._is_whole(chat.messages[k], text[slice(*span)])
-        }
-        return _Draft(text, {**whole, last: (start, end)})
+        answers = {}
+        for k, span in spans.items():
+            if span.end <= start and self._is_whole(chat.messages[k], text[span.start : span.end]):
+                answers[k] = span
+        answers[last] = Span(start, end)
+        return _Draft(text, answers)
 
     def _is_whole(self, answer: Message, found: str) -> bool:
-        """Check that a passage has an answer, its end, and no later turn."""
+        """Check that a passage has an answer, its end, and no later message."""
         end = self._end.search(found)
         ends_there = end is not None and not self._end.sub("", found[end.start() :]).strip()
         return ends_there and not written.lost_from(answer, found)
@@ -144,14 +161,18 @@ class ChatTokens:
         other = {key: value for key, value in answer.items() if key != "reasoning_content"} | {"content": STAND_IN}
         messages = [*messages[:-1], other]
         text = template.write(messages, tools)
-        start, end = self._spans(template, messages, tools, text, [len(messages) - 1])[len(messages) - 1]
+        last = len(messages) - 1
+        start, end = self._spans(template, messages, tools, text, [last])[last]
         head, found, tail = text[:end].partition(STAND_IN)
         if not found:
-            return text, (start, end)
-        if "</think>" in content and (empty := re.search(r"(<think>)?\s*</think>\s*\Z|<think>\s*\Z", head)):
-            head = head[: empty.start()]  # the template has filled in that there is no reasoning
+            return text, Span(start, end)
+        if "</think>" in content:
+            # The stand-in has no reasoning, so the template may have written an empty one before it.
+            empty = re.search(r"(<think>)?\s*</think>\s*\Z|<think>\s*\Z", head)
+            if empty:
+                head = head[: empty.start()]
         text = head + content + tail
-        return text, (min(start, len(head)), len(text))
+        return text, Span(min(start, len(head)), len(text))
 
     def _spans(
         self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, indices: list[int]
@@ -161,16 +182,14 @@ class ChatTokens:
         # Markers do not tell the answers apart: they only widen what is found, and only if all answers count.
         if len(indices) == sum(message["role"] == "assistant" for message in messages):
             marks = template.marks(messages, tools, text)
-            for k, (start, end) in spans.items():
-                own = [mark for mark in marks if mark[0] < end and start < mark[1]]
-                spans[k] = min([start, *(mark[0] for mark in own)]), max([end, *(mark[1] for mark in own)])
+            spans = {k: _widened(span, marks) for k, span in spans.items()}
         for k, (start, end) in spans.items():
             if self._is_ended(text[start:end]):
                 continue
             if text.startswith(template.closing, end):
-                spans[k] = start, end + len(template.closing)
+                spans[k] = Span(start, end + len(template.closing))
             elif closing := self._end.match(text, end):
-                spans[k] = start, closing.end()
+                spans[k] = Span(start, closing.end())
         return spans
 
     def _span(
@@ -178,36 +197,32 @@ class ChatTokens:
     ) -> Span:
         """Find the characters of one answer."""
         if index:
-            before = _part(template, messages[:index], tools, prompt=True)
-            after = text if index + 1 == len(messages) else _part(template, messages[: index + 1], tools)
-            if before and after.startswith(before) and text.startswith(after):
-                prompts = before != _part(template, messages[:index], tools)  # else the role's header would count
-                if prompts and self._is_ended(after[len(before) :]):
-                    return len(before), len(after.rstrip())
-        # The template writes a turn differently once others follow: see what changes with another content.
+            before = _try_write(template, messages[:index], tools, prompt=True)
+            after = text
+            if index + 1 < len(messages):
+                after = _try_write(template, messages[: index + 1], tools)
+            only_appends = before and after.startswith(before) and text.startswith(after)
+            if only_appends:
+                # Without a generation prompt, the header of the role would count as a part of the answer.
+                has_prompt = before != _try_write(template, messages[:index], tools)
+                if has_prompt and self._is_ended(after[len(before) :]):
+                    return Span(len(before), len(after.rstrip()))
+        # The template writes a message differently once others follow: see what changes with another content.
         other = [*messages[:index], {"role": "assistant", "content": STAND_IN}, *messages[index + 1 :]]
-        head, found, tail = _part(template, other, tools).partition(STAND_IN)
+        head, found, tail = _try_write(template, other, tools).partition(STAND_IN)
         if not found:
-            return 0, 0
-        start = _common(head, text)
-        return start, len(text) - _common(tail[::-1], text[start:][::-1])
+            return Span(0, 0)
+        start = _common_length(head, text)
+        common_suffix = _common_length(tail[::-1], text[start:][::-1])
+        return Span(start, len(text) - common_suffix)
 
     # ------------------------------------------------------------------ tokens
 
     def _tokens(self, draft: _Draft, messages: list[Message]) -> Tokens:
-        """Tokenize a draft, and hold the decoded answers against the messages."""
-        text, spans = self._beginning(draft.text), list(draft.answers.values())
-        if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
-            encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-            ids = list(encoded["input_ids"])
-            # Some tokenizers give a token of spaces no width.
-            places = [(min(start, end - 1), end) for start, end in encoded["offset_mapping"]]
-            trained = [any(start < last and end > first for first, last in spans) for start, end in places]
-        else:
-            ids = self._encode(text)
-            counted = [[_common(self._encode(text[:end]), ids) for end in span] for span in spans]
-            trained = [any(first <= k < last for first, last in counted) for k in range(len(ids))]
-        answers = [token for token, flag in zip(ids, trained, strict=True) if flag]
+        """Tokenize a draft, and check that the tokens of its answers spell the messages."""
+        text = self._beginning(draft.text)
+        ids, trained = self._encode_with_spans(text, list(draft.answers.values()))
+        answers = [token for token, is_trained in zip(ids, trained, strict=True) if is_trained]
         decoded = self.tokenizer.decode(answers, clean_up_tokenization_spaces=False)
         for k, (start, end) in draft.answers.items():
             parts = [spellings for _, spellings in written.parts(messages[k])]
@@ -217,9 +232,24 @@ class ChatTokens:
                 if not any(written.spells(decoded, spelling) for spelling in spellings):
                     raise UnspellableError("characters in an answer that the tokenizer lacks")
         if len(text) < len(draft.text):
-            trained[-1] = True  # stands for the rest, which ends with an answer: the caller reports it as cut
+            # The last token stands for the rest, which ends with an answer. The caller then reports the chat as cut.
+            trained[-1] = True
         if ids[:2] == [self.tokenizer.bos_token_id] * 2:
             return ids[1:], trained[1:]
+        return ids, trained
+
+    def _encode_with_spans(self, text: str, spans: list[Span]) -> Tokens:
+        """Return the tokens of a text, and for each whether it overlaps one of the spans."""
+        if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
+            encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+            ids = list(encoded["input_ids"])
+            # Some tokenizers give a token of spaces no width.
+            places = [(min(start, end - 1), end) for start, end in encoded["offset_mapping"]]
+            trained = [any(start < last and end > first for first, last in spans) for start, end in places]
+        else:
+            ids = self._encode(text)
+            counted = [[_common_length(self._encode(text[:end]), ids) for end in span] for span in spans]
+            trained = [any(first <= k < last for first, last in counted) for k in range(len(ids))]
         return ids, trained
 
     def _beginning(self, text: str) -> str:
@@ -242,7 +272,7 @@ def is_answer(message: Message) -> bool:
     return message["role"] == "assistant" and said and message.get("weight") != 0
 
 
-def _part(template: Template, messages: list[Message], tools: list[Any] | None, prompt: bool = False) -> str:
+def _try_write(template: Template, messages: list[Message], tools: list[Any] | None, prompt: bool = False) -> str:
     """Write a chat that was cut or changed; nothing if the template refuses it, such as for a tool's result without a call."""
     from jinja2 import TemplateError
 
@@ -260,6 +290,26 @@ def _guarded(answer: Message) -> Message:
     return {**answer, "content": f"{thought}{GUARD}{visible}{GUARD}"}
 
 
-def _common(one: Sequence[Any], other: Sequence[Any]) -> int:
+def _common_length(one: Sequence[Any], other: Sequence[Any]) -> int:
     """Return the length of the common beginning."""
-    return next((k for k, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
+    for k, (a, b) in enumerate(zip(one, other, strict=False)):
+        if a != b:
+            return k
+    return min(len(one), len(other))
+
+
+def _widened(span: Span, marks: list[Span]) -> Span:
+    """Extend a span over the marks that overlap it."""
+    overlapping = [mark for mark in marks if mark.start < span.end and span.start < mark.end]
+    parts = [span, *overlapping]
+    return Span(min(part.start for part in parts), max(part.end for part in parts))
+
+
+def _check_context(text: str, chat: Chat, answers: list[int]) -> None:
+    """Refuse the text of a chat if it lacks one of the messages that are only context for the answers."""
+    for k, message in enumerate(chat.messages[:-1]):
+        if k in answers or not written.lacks(text, message):
+            continue
+        if "tool_calls" in message:
+            raise LostError(f"leaves out message {k + 1}, with a tool call")
+        raise LostError(f"leaves out message {k + 1}, of the role {message['role']!r}")

@@ -33,7 +33,9 @@ class Passages:
 
     def outside(self, index: int, length: int) -> Tensor:
         """Return a mask of the ``length`` tokens of a block: its targets outside the passages, and the token before the first."""
-        mask = np.r_[False, np.diff(self._before(self._first[index] + np.arange(length))) == 0]
+        positions = self._first[index] + np.arange(length)
+        is_outside = np.diff(self._before(positions)) == 0
+        mask = np.r_[False, is_outside]
         mask[mask.argmax() - 1] = True
         return torch.from_numpy(mask)
 
@@ -72,9 +74,13 @@ class Copies:
 
     def of(self, held_out: Tensor) -> Passages:
         """Find the text of the held-out examples in all copies of their documents."""
+        # Each part is the hash of a document, and a range of tokens within that document.
         parts = set()
-        for first, last in zip(*(each[held_out.numpy()] for each in _targets(self._examples)), strict=True):
-            for k in range(np.searchsorted(self._ends, first, "right"), np.searchsorted(self._starts, last)):
+        firsts, lasts = _targets(self._examples)
+        chosen = held_out.numpy()
+        for first, last in zip(firsts[chosen], lasts[chosen], strict=True):
+            overlapping = range(np.searchsorted(self._ends, first, "right"), np.searchsorted(self._starts, last))
+            for k in overlapping:
                 start = self._starts[k]
                 parts.add((self._hashes[k], max(first, start) - start, min(last, self._ends[k]) - start))
         order = self._hashes.argsort()

@@ -1,4 +1,4 @@
-"""The data module of ``llm/finetune``: texts, prompts with answers, or chats, from the files of each site."""
+"""The data module of ``llm/finetune``: texts, prompts with answers, or chats, from the files of each rank."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ import math
 import os
 import warnings
 from collections.abc import Iterator
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
+from typing_extensions import override
 
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
@@ -26,20 +25,20 @@ from lightning_dopt.tools import check_float, check_int
 from ...continuing import continuing
 from ...sites import PAD, InputError, Shares, gather, on_every_rank
 from ...wording import listed
-from . import cache, files, hub, parallel, preview, rows
-from .copies import Copies, Passages
+from . import cache, files, parallel, preview, private_data, rows, sources
+from .copies import Copies
+from .dataset import Split, collate
 from .examples import CausalMaker, Maker
 from .pretrained import Tokenization
 from .records import Columns, Record
-from .stored import IGNORED, Examples, shifted
+from .runs import another_run
+from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 _CONTEXT = 1024
 _READER = 4
-"""Is raised when the same files may give other tokens than before; a run then continues although its digests differ."""
-_SAMPLE_PROMPT = 16
-"""Tokens of a text that a sample continues."""
+"""The version of the reader. Raise it when the same files may give other tokens: earlier runs then continue with a warning."""
 
 
 class TextData(LightningDataModule):
@@ -103,7 +102,10 @@ class TextData(LightningDataModule):
         self.val_path = val_path
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
-        self.columns = self._kind_of_columns(None if columns is None else [str(column) for column in columns])
+        column_names = None
+        if columns is not None:
+            column_names = [str(column) for column in columns]
+        self.columns = self._kind_of_columns(column_names)
         self.context = None if context is None else check_int(name, "context", context, 2)
         self.batch_size = check_int(name, "batch_size", batch_size, 1)
         self.seed = check_int(name, "seed", seed, 0)
@@ -111,67 +113,26 @@ class TextData(LightningDataModule):
         self.cache = cache
         self.private = False
         """Whether the Trainer has the callback ``DifferentialPrivacy``."""
-        try:
-            self.encoding = None if encoding is None else codecs.lookup(encoding).name
-        except LookupError as error:
-            raise InputError(f"--data.encoding={encoding}: unknown; such as utf-8, cp1252 or gb18030") from error
-        if val_path is not None and val_split is not None:
-            raise InputError("--data.val_path and --data.val_split both name the validation data: give one")
-        self._on_hub: dict[str, str] = {}
-        """For ``train`` and ``val``, the name of the split if it is from the hub."""
+        self.encoding = _codec_name(encoding)
         self._separates_copies = True
-        if data_set := hub.name_in(self.path):
-            splits = self._download(data_set, config, split, val_split)
-        elif config is not None or val_split is not None or split not in (None, "all"):
-            raise InputError(
-                f"--data.config, --data.split and --data.val_split are for a data set of the hub, and {self.path} is a local "
-                "path: name its files in --data.path and --data.val_path"
-            )
-        else:
-            splits = self._find_all(self._paths, "--data.path", whole=split == "all")
-        if val_path is not None:
-            held_out = self._find_all(files.as_list(val_path), "--data.val_path", whole=True)["train"]
-            places = {file.resolve() for file in held_out}
-            splits = {name: [file for file in own if file.resolve() not in places] for name, own in splits.items()}
-            splits |= {"val": held_out, "test": splits["test"] + splits["val"]}
-            if not splits["train"]:
-                raise InputError(
-                    f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on"
-                )
-        self._files, self._val_files, self._other_files = splits["train"], splits["val"], splits["test"]
-        if others := self._other_files:
-            message = f"{self.path}: {len(others)} file(s) of other splits are left out: {listed(others, 3)}"
+        """Whether copies of held-out text are cut out of training. Runs of earlier releases continue without that."""
+
+        found = sources.choose(self._paths, val_path, config, split, val_split, self._find)
+        self._files = found.train
+        self._val_files = found.val
+        self._other_files = found.left_out
+        self._on_hub = found.on_hub
+        if found.left_out:
+            count = len(found.left_out)
+            message = f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}"
             warnings.warn(message, stacklevel=1)
-        for chosen in filter(None, (self._files, self._val_files)):
-            self._look_into(chosen)
+        for chosen in (found.train, found.val):
+            if chosen:
+                self._check_first_records(chosen)
         self.tokens_per_example = 1.0
         """The mean number of tokens with a loss in the training examples of all ranks."""
         self.has_chats = False
         """After ``setup``: whether any rank has chats."""
-
-    def _download(
-        self, name: str, config: str | None, split: str | None, val_split: str | None
-    ) -> dict[str, list[Path]]:
-        data_set = hub.DataSet(name, config)
-        split, val_split = data_set.choose(split, val_split)
-        if config is not None:
-            name = f"{name} ({config})"
-        splits = {"train": data_set.files(split, "--data.split"), "val": [], "test": []}
-        self._on_hub["train"] = f"{name}, split {split}"
-        if val_split is not None and self.val_path is None:
-            splits["val"] = data_set.files(val_split, "--data.val_split")
-            self._on_hub["val"] = f"split {val_split}"
-        return splits
-
-    def _find_all(self, paths: list[str], option: str, whole: bool) -> dict[str, list[Path]]:
-        """Return the files of each split, each once. With ``whole`` all are under ``train``."""
-        splits: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
-        seen: set[Path] = set()
-        for path in paths:
-            for name, found in self._find(path, option, whole).items():
-                splits[name] += [file for file in found if file.absolute() not in seen]
-                seen.update(file.absolute() for file in found)
-        return splits
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         found = files.find(path, option)
@@ -179,7 +140,7 @@ class TextData(LightningDataModule):
             return {"train": found}
         return files.splits(path, found)
 
-    def _look_into(self, chosen: list[Path]) -> None:
+    def _check_first_records(self, chosen: list[Path]) -> None:
         """Read the first record of each file: most mistakes show there, before other ranks wait for this one."""
         empty = [file for file in chosen if next(self._records(file), None) is None]
         if len(empty) == len(chosen):
@@ -192,6 +153,7 @@ class TextData(LightningDataModule):
 
     # ------------------------------------------------------------------ setup
 
+    @override
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
         assert self.trainer is not None
@@ -203,15 +165,25 @@ class TextData(LightningDataModule):
             self.trainer, lambda: self._read(module.tokenization), tell_cause=not self.private
         )
         if privacy is not None:
-            self.train.fingerprint = self.val.fingerprint = self._site()
-            privacy.private_validation |= any(gather(self.trainer, not self._val_files))  # held out of private examples
+            fingerprint = private_data.fingerprint(self.trainer, len(self.train), self.path, self.same_data)
+            self.train.fingerprint = self.val.fingerprint = fingerprint
+            # Without files of its own, validation reads examples that were held out of the private ones.
+            privacy.private_validation |= any(gather(self.trainer, not self._val_files))
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self.train))
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
+        self._compare_ranks()
+
+    def _compare_ranks(self) -> None:
+        """Gather what the loss and checkpoints need to know about the data of all ranks, and print a summary. Collective."""
+        # The lengths of private examples must not reach other ranks.
+        mean_tokens = 1.0
+        if not self.private:
+            mean_tokens = self.train.targets[self._shares.own].double().mean().item()
         own = {
             "replica": self._shares.replica,
             "fingerprint": self.train.fingerprint,
-            "tokens": 1.0 if self.private else self.train.targets[self._shares.own].double().mean().item(),
+            "tokens": mean_tokens,
             "chats": any(split.examples.about.get("chats") for split in (self.train, self.val)),
             "batch_size": self.batch_size,
             "line": self._counts(),
@@ -233,24 +205,6 @@ class TextData(LightningDataModule):
         """After ``setup``: the number of distinct training examples on all ranks."""
         return self._shares.total
 
-    def _site(self) -> str:
-        """Return a name that ranks with the same examples share. A digest would let others test guesses of them. Collective."""
-        assert self.trainer is not None
-        size = len(self.train)
-        ranks = gather(self.trainer, (size, self.trainer.node_rank, os.path.abspath(self.path), self.same_data))
-        if len({rank[3] for rank in ranks}) > 1:
-            raise InputError("--data.same_data must be equal on all ranks")
-        sizes = [place[0] for place in set(ranks)]
-        if self.same_data is None and len(set(sizes)) < len(sizes):
-            raise InputError(
-                "ranks have equally many examples, and a private run cannot compare them: set --data.same_data true if they "
-                "are copies, or false"
-            )
-        if self.same_data and len(set(sizes)) > 1:
-            raise InputError(f"--data.same_data=true: the ranks have {[rank[0] for rank in ranks]} examples")
-        first = 0 if self.same_data else ranks.index(ranks[self.trainer.global_rank])
-        return f"{size} examples of rank {first}"
-
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
         limit = model.max_context
         if self.context is not None and limit is not None and self.context > limit:
@@ -266,6 +220,11 @@ class TextData(LightningDataModule):
             splits = self._hold_out(examples)
         for note in self._overlap:
             warnings.warn(note, stacklevel=1)
+        self._count_columns(splits)
+        return splits
+
+    def _count_columns(self, splits: tuple[Split, Split]) -> None:
+        """Take the use of columns from the stored examples, since cached files were not read. Warn of unused ones."""
         self.columns = self._kind_of_columns(self.columns.names)
         for split in splits:
             self.columns.used.update(split.examples.about["used"])
@@ -273,13 +232,14 @@ class TextData(LightningDataModule):
         if self.columns.unused:
             message = f"{self.path}: unused columns: {listed(map(repr, sorted(self.columns.unused)), 30)}"
             warnings.warn(f"{message}; --data.columns names those to train on", stacklevel=1)
-        return splits
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
-        if seen := int(torch.isin(val.digests, train.digests).sum()):
-            self._overlap.append(f"{seen:,} example(s) for validation are also trained on")
-        if seen := int(np.isin(val.documents[:, 0], train.documents[:, 0]).sum()):
-            self._overlap.append(f"{seen:,} document(s) for validation are also trained on")
+        examples = int(torch.isin(val.digests, train.digests).sum())
+        if examples:
+            self._overlap.append(f"{examples:,} example(s) for validation are also trained on")
+        documents = int(np.isin(val.documents[:, 0], train.documents[:, 0]).sum())
+        if documents:
+            self._overlap.append(f"{documents:,} document(s) for validation are also trained on")
 
     def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
         """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
@@ -295,11 +255,11 @@ class TextData(LightningDataModule):
             if self._separates_copies and not self.private and originals.any() and trained.any():
                 cut = int(passages.counts[~originals].sum())
                 self._overlap.append(f"{note}; {cut:,} of their tokens are not trained on, since validation has them")
-                return Split(examples, trained.nonzero()[:, 0], passages), Split(examples, originals.nonzero()[:, 0])
+                return Split(examples, _indices(trained), passages), Split(examples, _indices(originals))
             self._overlap.append(
                 f"{note}, so text for validation may be also trained on; --data.val_path names other text"
             )
-        return self._split(examples, (~held_out).nonzero()[:, 0]), self._split(examples, held_out.nonzero()[:, 0])
+        return self._split(examples, _indices(~held_out)), self._split(examples, _indices(held_out))
 
     def _reading(self, chosen: list[Path]) -> list[Any]:
         """Return what decides the examples of files besides their content and the model, as JSON values."""
@@ -313,18 +273,21 @@ class TextData(LightningDataModule):
 
     def _examples(self, chosen: list[Path], model: Tokenization, source: str) -> Examples:
         """Tokenize files, or find them in the cache."""
-        maker, before = self._maker(model), _states(chosen)
+        maker = self._maker(model)
+        before = _sizes_and_times(chosen)
 
         def about() -> dict[str, Any]:
-            if changed := [file for file, state in _states(chosen).items() if state != before[file]]:
-                raise InputError(f"{changed[0]}: has changed while it was read; start again when it is complete")
+            for file, state in _sizes_and_times(chosen).items():
+                if state != before[file]:
+                    raise InputError(f"{file}: has changed while it was read; start again when it is complete")
             return {"files": list(map(str, chosen)), "used": self.columns.used, "unused": self.columns.unused}
 
         def write(folder: Path) -> None:
             self.columns = self._kind_of_columns(self.columns.names)  # counts from 0
             maker.write(parallel.with_progress(chosen, self._records), folder, source, about)
 
-        if (folder := self._cache_folder(chosen)) is None:
+        folder = self._cache_folder(chosen)
+        if folder is None:
             examples = cache.temporary(write)
         else:
             options = [model.identity(), *self._reading(chosen)]
@@ -341,7 +304,9 @@ class TextData(LightningDataModule):
         if self.cache is not None:
             return cache.created(self.cache)
         small = sum(file.stat().st_size for file in chosen) < cache.SMALL
-        return None if small or self.private else cache.default_folder()
+        if small or self.private:
+            return None
+        return cache.default_folder()
 
     def _held_out(self, examples: Examples) -> Tensor:
         """Return for each example whether it is for validation."""
@@ -368,11 +333,12 @@ class TextData(LightningDataModule):
         Args:
             model: From :meth:`CausalLM.without_weights`.
             examples: The number of training examples that are shown, spread over the files.
-            sheet: Is for pictures only.
+            sheet: Not used; the recipe for images draws into this file.
         """
-        self.train, self.val = train, val = self._read(model)
+        self.train, self.val = self._read(model)
+        train = self.train
         lines = [*self._sources(20), self._counts()]
-        for name, split in (("training", train), ("validation", val)):
+        for name, split in (("training", train), ("validation", self.val)):
             if len(split):
                 lengths = preview.spread(split.examples.lengths[split.indices] - 1)
                 trained = preview.spread(split.targets)
@@ -401,10 +367,8 @@ class TextData(LightningDataModule):
 
     def _notes(self, *more: str) -> list[str]:
         """Say whether validation has examples of training, then ``more``, then what was cut or left out."""
-        train, val = self.train, self.val
-        return list(
-            dict.fromkeys([*self._overlap, *more, *train.examples.about["notes"], *val.examples.about["notes"]])
-        )
+        notes = [*self._overlap, *more, *self.train.examples.about["notes"], *self.val.examples.about["notes"]]
+        return list(dict.fromkeys(notes))
 
     def _sources(self, most: int) -> list[str]:
         """Name the files, and the columns if there are any."""
@@ -422,14 +386,15 @@ class TextData(LightningDataModule):
         return lines
 
     def _counts(self) -> str:
-        """Other ranks get this line, so in a private run it has only the numbers of examples."""
+        """Return a line with the size of the data. Other ranks get it, so in a private run it does not count tokens."""
         tokens = "" if self.private else f" with {int(self.train.targets.sum()):,} tokens"
         return f"{self.path}: {len(self.train):,} examples{tokens} to train on, {len(self.val):,} for validation"
 
     # ------------------------------------------------------------------ loaders
 
+    @override
     def train_dataloader(self) -> DataLoader:
-        """Full batches, and equally many on all ranks."""
+        """Return a loader of full batches, with equally many on all ranks."""
         shares = self._shares
         longest = max(math.ceil(size / readers) for (_, size), readers in shares.sites.items())
         if self.private:
@@ -440,22 +405,23 @@ class TextData(LightningDataModule):
                 )
             return self._loader(self.train, PoissonSampler(shares.own, self.batch_size, length=longest))
         seed = self.seed * shares.replicas + shares.replica
-        sampler = PartitionSampler(shares.own, seed, length=self._filled(longest))
+        sampler = PartitionSampler(shares.own, seed, length=self._in_full_batches(longest))
         return self._loader(self.train, continuing(sampler, self.trainer, self.batch_size))
 
+    @override
     def val_dataloader(self) -> DataLoader | list[DataLoader]:
-        """Each example once, on one replica; examples without targets fill the batches."""
+        """Return a loader that reads each example once, on one replica. Examples without targets fill the batches."""
         if not self._val_shares.total:
             return []
         indices = self._val_shares.validation().indices
-        filling = torch.full((self._filled(len(indices)) - len(indices),), PAD)
+        filling = torch.full((self._in_full_batches(len(indices)) - len(indices),), PAD)
         return self._loader(self.val, PartitionSampler(torch.cat([indices, filling]), shuffle=False))
 
-    def _filled(self, examples: int) -> int:
+    def _in_full_batches(self, examples: int) -> int:
         return math.ceil(examples / self.batch_size) * self.batch_size
 
     def _loader(self, split: Split, sampler: PartitionSampler) -> DataLoader:
-        return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=_collate)
+        return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=collate)
 
     def prompts(self, count: int) -> list[list[int]]:
         """Return beginnings of validation examples, or else of training examples: up to an answer, or a few tokens of a text."""
@@ -464,19 +430,14 @@ class TextData(LightningDataModule):
     def prompts_with_answers(self, count: int) -> list[tuple[list[int], list[int]]]:
         """Return the :meth:`prompts`, each with the tokens that follow it up to the end of the answer."""
         split = self.val if len(self.val) else self.train
-        found = []
-        for index in split.examples.digests[split.indices].argsort()[:count].tolist():
-            inputs, targets = split[index]
-            answer = int((targets != IGNORED).nonzero()[0])
-            prompt = inputs[: answer + 1 if answer else _SAMPLE_PROMPT].tolist()
-            following = targets[len(prompt) - 1 :].tolist()
-            found.append((prompt, list(takewhile(lambda token: token != IGNORED, following))))
-        return found
+        by_hash = split.examples.digests[split.indices].argsort()
+        return [split.prompt_and_answer(index) for index in by_hash[:count].tolist()]
 
     # ------------------------------------------------------------------ checkpoints
 
+    @override
     def state_dict(self) -> dict[str, Any]:
-        """What a resumed run must have in common with this one."""
+        """Return what a resumed run must have in common with this one."""
         options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
         return {
             "options": options,
@@ -485,6 +446,7 @@ class TextData(LightningDataModule):
             "separates_copies": self._separates_copies,
         }
 
+    @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Refuse to continue a run with other data.
 
@@ -514,55 +476,18 @@ class TextData(LightningDataModule):
             )
 
 
-def _states(chosen: list[Path]) -> dict[Path, tuple[int, int]]:
+def _sizes_and_times(chosen: list[Path]) -> dict[Path, tuple[int, int]]:
     return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in chosen}
 
 
-def another_run(trainer: Any, difference: str) -> InputError:
-    """Return the error for a checkpoint that this run must not continue."""
-    return InputError(
-        f"{trainer.ckpt_path} is of a run with {difference}: for a new run take another --name or "
-        "--trainer.callbacks.dirpath, or remove this checkpoint"
-    )
+def _indices(mask: Tensor) -> Tensor:
+    return mask.nonzero()[:, 0]
 
 
-class Split(Dataset[tuple[Tensor, Tensor]]):
-    """Some of the examples, as inputs and targets; the index :data:`PAD` gives one without a loss.
-
-    Args:
-        examples: All of them.
-        indices: Those of this split.
-        without: Passages that are cut out of its blocks of text.
-    """
-
-    def __init__(self, examples: Examples, indices: Tensor, without: Passages | None = None) -> None:
-        self.examples, self.indices = examples, indices
-        self.targets = examples.targets[indices]
-        self.fingerprint = examples.fingerprint(indices)
-        self._without = without
-        if without is not None and (cut := without.counts[indices]).any():
-            self.targets -= cut
-            self.fingerprint += f"-{int(cut.sum())}"
-
-    def row(self, index: int) -> tuple[Tensor, Tensor]:
-        """Return the tokens of an example, and the mark of each."""
-        number = int(self.indices[index])
-        ids, marks = self.examples.row(number)
-        if self._without is None or not self._without.counts[number]:
-            return ids, marks
-        kept = self._without.outside(number, len(ids))
-        return ids[kept], marks[kept]
-
-    def __len__(self) -> int:
-        return len(self.indices)
-
-    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        if index == PAD:
-            return torch.tensor([0]), torch.tensor([IGNORED])
-        return shifted(*self.row(index))
-
-
-def _collate(examples: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
-    """Pad on the right: a causal model then needs no attention mask."""
-    inputs, targets = map(list, zip(*examples, strict=True))
-    return pad_sequence(inputs, batch_first=True), pad_sequence(targets, batch_first=True, padding_value=IGNORED)
+def _codec_name(encoding: str | None) -> str | None:
+    if encoding is None:
+        return None
+    try:
+        return codecs.lookup(encoding).name
+    except LookupError as error:
+        raise InputError(f"--data.encoding={encoding}: unknown; such as utf-8, cp1252 or gb18030") from error

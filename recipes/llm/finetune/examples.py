@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import numpy as np
+from typing_extensions import override
 
 from lightning_dopt.files import first_line
 
@@ -33,10 +34,12 @@ class Maker:
     """
 
     def __init__(self, model: Tokenization, context: int) -> None:
-        self.model, self.tokenizer, self.context = model, model.tokenizer, context
+        self.model = model
+        self.tokenizer = model.tokenizer
+        self.context = context
         self._noted: list[tuple[str, str, str]] = []
         self._counts: Counter[tuple[str, str]] = Counter()
-        self._firsts: dict[tuple[str, str], str] = {}
+        self._first_places: dict[tuple[str, str], str] = {}
 
     def write(
         self, records: Iterable[Placed], folder: Path, source: str, more: Callable[[], dict[str, Any]] = dict
@@ -52,22 +55,22 @@ class Maker:
         Raises:
             InputError: a record cannot be read or does not suit the model, or none has something to train on.
         """
-        examples = self._examples(self._made(records), folder)
+        examples = self._examples(self._tokenize_all(records), folder)
         first = next(examples, None)
         if first is None:
             raise InputError("; ".join([f"{source}: has nothing to train on", *self._notes()]))
         largest = max(self.tokenizer.get_vocab().values())
         stored.write(folder, chain([first], examples), largest + 1, lambda: self._about() | more())
 
-    def _made(self, records: Iterable[Placed]) -> Iterator[Any]:
-        for made, noted in parallel.mapped(self._batch, records):
+    def _tokenize_all(self, records: Iterable[Placed]) -> Iterator[Any]:
+        for made, noted in parallel.mapped(self._tokenize_batch, records):
             for kind, what, place in noted:
                 self._counts[kind, what] += 1
-                self._firsts.setdefault((kind, what), place)
+                self._first_places.setdefault((kind, what), place)
             yield from made
 
-    def _batch(self, records: list[Placed]) -> tuple[list[Any], list[tuple[str, str, str]]]:
-        """Runs in a worker, so all that it finds is in its result."""
+    def _tokenize_batch(self, records: list[Placed]) -> tuple[list[Any], list[tuple[str, str, str]]]:
+        """Return the tokenized records and the notes about them. A worker runs this, and can report only through the result."""
         self._noted = []
         return [self._tokenized(record, place) for place, record in records], self._noted
 
@@ -84,7 +87,7 @@ class Maker:
 
     def _notes(self) -> list[str]:
         return [
-            f"{count} {kind}(s) {what}; the first is at {self._firsts[kind, what]}"
+            f"{count} {kind}(s) {what}; the first is at {self._first_places[kind, what]}"
             for (kind, what), count in self._counts.items()
         ]
 
@@ -92,7 +95,9 @@ class Maker:
         self._noted.append((kind, what, place))
 
     def _embedded(self, ids: list[int], place: str) -> np.ndarray:
-        size, array = self.model.vocab_size, np.array(ids, "<i4")
+        """Return tokens as an array, and refuse those that the model has no embedding for."""
+        size = self.model.vocab_size
+        array = np.array(ids, "<i4")
         if size is not None and ids and array.max() >= size:
             token = self.tokenizer.convert_ids_to_tokens(max(ids))
             raise InputError(
@@ -117,21 +122,30 @@ class CausalMaker(Maker):
         self.private = private
         self.chat_tokens = ChatTokens(model.tokenizer, context + 1)
         self._chats = 0
-        self._backend: Any = None
+        self._fast_encode: Any = None
+        self._has_tried_fast_encode = False
 
+    @override
     def _tokenized(self, record: Text | Chat, place: str) -> np.ndarray | list[Example]:
-        return list(self._chat(record, place)) if isinstance(record, Chat) else self._text(record, place)
+        if isinstance(record, Chat):
+            return list(self._chat(record, place))
+        return self._text(record, place)
 
+    @override
     def _examples(self, made: Iterator[np.ndarray | list[Example]], folder: Path) -> Iterator[Example]:
         with (folder / stored.DOCUMENTS).open("wb") as documents:
             yield from self._packed(made, documents)
 
     def _packed(self, made: Iterator[np.ndarray | list[Example]], documents: BinaryIO) -> Iterator[Example]:
-        """Blocks of text overlap by one token, so that each token but the first is a target once."""
+        """Yield the examples of chats, and blocks of the joined texts.
+
+        Blocks overlap by one token, so that each token but the first is a target once.
+        """
         packed = np.empty(0, "<i4")
         for each in made:
             if isinstance(each, list):
-                self._chats += bool(each)
+                if each:
+                    self._chats += 1
                 yield from each
                 continue
             if len(each):
@@ -143,6 +157,7 @@ class CausalMaker(Maker):
         if len(packed) > 1:
             yield _block(packed)
 
+    @override
     def _about(self) -> dict[str, Any]:
         return super()._about() | {"chats": self._chats}
 
@@ -164,21 +179,30 @@ class CausalMaker(Maker):
             ids.pop()  # the tokenizer has added it
         if tokenizer.unk_token_id in ids and tokenizer.unk_token not in content:
             self._note("have characters that the tokenizer lacks", place, "text")
-        return self._embedded([*ids, tokenizer.eos_token_id] if text.ends else ids, place)
+        if text.ends:
+            ids.append(tokenizer.eos_token_id)
+        return self._embedded(ids, place)
 
     def _continuation(self, before: str, text: str) -> list[int]:
         """Return the tokens that a text has after ``before``, unless one token spans both."""
-        known, ids = self._encode(before, False), self._encode(before + text, False)
-        return ids[len(known) :] if ids[: len(known)] == known else self._encode(text, False)
+        known = self._encode(before, special=False)
+        ids = self._encode(before + text, special=False)
+        if ids[: len(known)] == known:
+            return ids[len(known) :]
+        return self._encode(text, special=False)
 
     def _encode(self, text: str, special: bool) -> list[int]:
-        """Skip the offsets of tokens, which cost much of the time, if the first text shows that this gives the same tokens."""
-        if self._backend:
-            return list(self._backend([text], add_special_tokens=special)[0].ids)
+        """Tokenize a text, with or without the special tokens around it."""
+        if self._fast_encode is not None:
+            return list(self._fast_encode([text], add_special_tokens=special)[0].ids)
         ids = list(self.tokenizer(text, add_special_tokens=special, verbose=False)["input_ids"])
-        if self._backend is None:
-            fast = getattr(getattr(self.tokenizer, "backend_tokenizer", None), "encode_batch_fast", None)
-            self._backend = fast if fast and fast([text], add_special_tokens=special)[0].ids == ids else False
+        if not self._has_tried_fast_encode:
+            # The backend can skip the offsets, which cost much of the time. It is used if it agrees on the first text.
+            backend = getattr(self.tokenizer, "backend_tokenizer", None)
+            encode = getattr(backend, "encode_batch_fast", None)
+            if encode and encode([text], add_special_tokens=special)[0].ids == ids:
+                self._fast_encode = encode
+            self._has_tried_fast_encode = True
         return ids
 
     def _chat(self, chat: Chat, place: str) -> Iterator[Example]:
@@ -201,7 +225,7 @@ class CausalMaker(Maker):
         elif any(any(trained[end:]) for _, trained in whole):
             self._note(f"are cut after {self.context} tokens (--data.context)", place)
         cut = [_up_to_last_answer(ids[:end], trained[:end]) for ids, trained in kept]
-        digest = _digest(cut)
+        digest = _hash_of(cut)
         for ids, trained in cut:
             stop = self._stop(ids)
             marks = bytes(trained + [True] * len(stop))
@@ -221,7 +245,7 @@ class CausalMaker(Maker):
             ) from error
         except (TemplateError, TypeError, ValueError) as error:
             raise InputError(f"{place}: the chat does not suit the model's template: {first_line(error)}") from error
-        source = (self.chat_tokens.tool_template if chat.tools else self.chat_tokens.template).source
+        source = self.chat_tokens.template_for(chat).source
         if chat.tools and "tools" not in source:
             self._note("have 'tools', which the model's template does not use", place)
         others = {key for message in chat.messages if message["role"] != "tool" for key in message}
@@ -235,11 +259,15 @@ class CausalMaker(Maker):
         stops = self.model.stops
         if not self.model.adapter or not stops or ids[-1] in stops or len(ids) > self.context:
             return []
-        return [self.tokenizer.eos_token_id if self.tokenizer.eos_token_id in stops else stops[0]]
+        if self.tokenizer.eos_token_id in stops:
+            return [self.tokenizer.eos_token_id]
+        return [stops[0]]
 
 
 def _block(ids: np.ndarray) -> Example:
-    return Example(ids, b"", len(ids) - 1, hashlib.sha256(ids.tobytes() + b"\1" * len(ids)).digest()[:8])
+    all_trained = b"\1" * len(ids)
+    digest = hashlib.sha256(ids.tobytes() + all_trained).digest()[:8]
+    return Example(ids, marks=b"", target=len(ids) - 1, digest=digest)
 
 
 def _up_to_last_answer(ids: list[int], trained: list[bool]) -> Tokens:
@@ -247,6 +275,6 @@ def _up_to_last_answer(ids: list[int], trained: list[bool]) -> Tokens:
     return ids[:end], trained[:end]
 
 
-def _digest(examples: list[Tokens]) -> bytes:
+def _hash_of(examples: list[Tokens]) -> bytes:
     content = b"".join(np.array(ids, "<i4").tobytes() + bytes(trained) for ids, trained in examples)
     return hashlib.sha256(content).digest()[:8]

@@ -74,16 +74,26 @@ def visible(path: str, option: str) -> list[Path]:
             return [place]
         found = list(walk(place))
     elif _WILDCARD.search(path):
-        found = []
-        for match in map(Path, glob.glob(str(place), recursive=True)):
-            if not any(map(is_hidden, match.relative_to(root_of(path)).parts)):
-                found += walk(match) if match.is_dir() else [match]
+        found = _matching(path)
         if not found:
             raise InputError(f"{option}={path}: no file matches this pattern")
     else:
         raise InputError(f"{option}={path}: no such file or folder")
     found = sorted({file for file in found if not _NOTES.match(file.name)})
     return _without_bookkeeping(without_outputs(found, root_of(path)))
+
+
+def _matching(pattern: str) -> list[Path]:
+    """List the files that match a pattern, and those in folders that match it."""
+    found: list[Path] = []
+    for match in map(Path, glob.glob(str(Path(pattern).expanduser()), recursive=True)):
+        if any(map(is_hidden, match.relative_to(root_of(pattern)).parts)):
+            continue
+        if match.is_dir():
+            found += walk(match)
+        else:
+            found.append(match)
+    return found
 
 
 def find(path: str, option: str) -> list[Path]:
@@ -100,7 +110,8 @@ def find(path: str, option: str) -> list[Path]:
     files = [file for file in found if format_of(file) is not None]
     if not files:
         raise InputError(f"{option}={path}: the folder has no data file; known are {_KNOWN}")
-    if others := [file for file in found if format_of(file) is None]:
+    others = [file for file in found if format_of(file) is None]
+    if others:
         warnings.warn(
             f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}", stacklevel=1
         )
@@ -114,7 +125,8 @@ def _without_bookkeeping(files: list[Path]) -> list[Path]:
             shards = {shard["filename"] for shard in json.loads(read_text(state))["_data_files"]}
         except (ValueError, KeyError, TypeError):  # a data file of that name
             continue
-        if missing := shards - {file.name for file in files if file.parent == state.parent}:
+        missing = shards - {file.name for file in files if file.parent == state.parent}
+        if missing:
             raise InputError(f"{state.parent}: lacks {min(missing)}, which save_to_disk has written")
         files = [file for file in files if file.parent != state.parent or file.name in shards]
     return files
@@ -127,11 +139,15 @@ def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
         InputError: there are several splits, and none to train on.
     """
     root = root_of(path)
-    common = os.path.commonpath([file.parent.relative_to(root) for file in files]) if root.is_dir() else ""
-    names = {file: _names(file, root / common) for file in files}  # a folder that holds all of them tells none apart
-    certain = names_of_splits({name for parts in names.values() for name in parts})
+    if root.is_dir():
+        # The name of a folder that has all of the files tells none of them apart.
+        root /= os.path.commonpath([file.parent.relative_to(root) for file in files])
+    names = {file: _names(file, root) for file in files}
+    all_names = {name for parts in names.values() for name in parts}
+    certain = names_of_splits(all_names)
     by_word = {file: split_of_path(parts) for file, parts in names.items()}
-    has_train = any(_TRAIN.search(name) or certain.get(name) == "train" for parts in names.values() for name in parts)
+    has_train = any(_TRAIN.search(name) or certain.get(name) == "train" for name in all_names)
+    # A word such as "test" may be part of a title, unless each file has such a word and one is named for training.
     has_titles = not has_train or None in by_word.values()
     found: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
     guessed = []
@@ -157,5 +173,7 @@ def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
 
 def _names(file: Path, root: Path) -> list[str]:
     """Return the folders between the root and a file, and its name without the extension."""
-    compressed = file.suffix.lower() in COMPRESSED
-    return [*file.relative_to(root).parts[:-1], Path(file.stem).stem if compressed else file.stem]
+    stem = file.stem
+    if file.suffix.lower() in COMPRESSED:
+        stem = Path(stem).stem
+    return [*file.relative_to(root).parts[:-1], stem]

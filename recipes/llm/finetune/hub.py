@@ -26,7 +26,8 @@ def name_in(path: str) -> str | None:
     """Return the name of the data set that a path means, or ``None`` if it is local or looks like a mistyped local path."""
     if prefix := _PREFIX.match(path):
         return path[prefix.end() :].rstrip("/")
-    if re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path) and not Path(path).parent.exists() and not format_of(Path(path)):
+    is_owner_and_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path)
+    if is_owner_and_name and not Path(path).parent.exists() and not format_of(Path(path)):
         return path
     return None
 
@@ -65,9 +66,9 @@ class DataSet:
             if len(candidates) > 1:
                 raise InputError(f"--data.path={self.name}: has the splits {listed(self.splits)}; set --data.split")
             split = candidates[0]
-        if val_split is None:
+        if val_split is None and split != "all":
             trained = re.findall(r"[\w.]+", split)
-            val_split = next((name for name in self._named("val") if name not in trained and split != "all"), None)
+            val_split = next((name for name in self._named("val") if name not in trained), None)
         return split, val_split
 
     def _named(self, kind: str) -> list[str]:

@@ -33,20 +33,25 @@ def rows(file: Path, columns: Columns, encoding: str | None) -> Rows:
     Raises:
         InputError: with the line and the column of what is not JSON.
     """
-    text = _Text(file, encoding)
+    text = _JsonWindow(file, encoding)
     while first := text.peek():
         line = text.line()
-        value = text.value(at_most=_WINDOW if first in "[{" else None)
-        if value is _LONG:
-            yield from _long_list(text, line) if first == "[" else _long_object(text, line, columns)
-        else:
+        limit = _WINDOW if first in "[{" else None
+        value = text.value(at_most=limit)
+        if value is not _LONG:
             yield from _rows_in(value, line, columns)
+        elif first == "[":
+            yield from _long_list(text, line)
+        else:
+            yield from _long_object(text, line, columns)
 
 
 def _rows_in(value: Any, line: int, columns: Columns) -> Rows:
     """Yield the rows in a list, or under a key such as ``data``, or else the value itself."""
-    table = value if isinstance(value, list) and not is_chat(value) else None
-    if isinstance(value, dict):
+    table = None
+    if isinstance(value, list) and not is_chat(value):
+        table = value
+    elif isinstance(value, dict):
         inner = [v for key, v in value.items() if normalized(key) in _TABLES]
         if len(inner) == 1 and isinstance(inner[0], list) and not columns.is_row(value):
             table = inner[0]
@@ -60,39 +65,45 @@ def _entries(line: int) -> Iterator[str]:
     return (f"entry {number} of the list at line {line}" for number in count(1))
 
 
-def _long_list(text: _Text, line: int) -> Rows:
+def _long_list(text: _JsonWindow, line: int) -> Rows:
     entries = (text.value() for _ in text.members("]"))
     for place, entry in zip(_entries(line), entries, strict=False):
         if is_chat([entry]):
+            # The list is one long chat, so the remaining entries are its other messages.
             yield f"line {line}", [entry, *entries]
         else:
             yield place, entry
 
 
-def _long_object(text: _Text, line: int, columns: Columns) -> Rows:
-    value, holds_rows = {}, False
+def _long_object(text: _JsonWindow, line: int, columns: Columns) -> Rows:
+    value = {}
+    has_rows = False
     for _ in text.members("}"):
         if text.peek() != '"':
             raise text.error("Expecting property name enclosed in double quotes")
         key = text.value()
         text.expect(":")
         if normalized(key) in _TABLES and text.peek() == "[" and not columns.is_row(value):
-            holds_rows = True
+            has_rows = True
             yield from _long_list(text, line)
         else:
             value[key] = text.value()
-    if not holds_rows:
+    if not has_rows:
         yield f"line {line}", value
 
 
-class _Text:
+class _JsonWindow:
     """A window that moves through a file."""
 
     def __init__(self, file: Path, encoding: str | None) -> None:
-        self._file, self._pieces = file, lines(file, encoding, longest=_WINDOW)
+        self._file = file
+        self._pieces = lines(file, encoding, longest=_WINDOW)
         self._decoder = json.JSONDecoder(parse_float=Number)
-        self._text, self._position = "", 0
-        self._line, self._counted = 1, 0
+        self._text = ""
+        self._position = 0
+        self._line = 1
+        self._counted = 0
+        """The position up to which ``_line`` has counted the line breaks."""
         self._column = 0
         """Characters of the window's first line that lie before it."""
 
@@ -103,13 +114,16 @@ class _Text:
 
     def _read(self, size: int) -> bool:
         """Drop what is parsed, and add ``size`` characters or more, or one line for 0. Return whether there were any."""
-        more, read = [], 0
+        more = []
+        read = 0
         for piece in self._pieces:
             more.append(piece)
-            if (read := read + len(piece)) >= size:
+            read += len(piece)
+            if read >= size:
                 break
         if not more:
             return False
+        # Lines and columns must be counted before their text is dropped.
         self.line()
         self._column = self._column_at(self._position) - 1
         self._text = "".join([self._text[self._position :], *more])
@@ -118,7 +132,9 @@ class _Text:
 
     def _column_at(self, position: int) -> int:
         start = self._text.rfind("\n", 0, position)
-        return position - start + (self._column if start < 0 else 0)
+        if start < 0:
+            return self._column + position + 1
+        return position - start
 
     def peek(self) -> str:
         """Skip spaces, and return the next character; nothing at the end."""
@@ -131,17 +147,18 @@ class _Text:
         """Parse the next value; :data:`_LONG`, without moving, if it has more characters than ``at_most``."""
         self.peek()
         while True:
-            held = len(self._text) - self._position
+            buffered = len(self._text) - self._position
             try:
                 value, end = self._decoder.raw_decode(self._text, self._position)
             except json.JSONDecodeError as error:
-                # Neither a word nor a text continues after the end of a line.
                 open_text = error.msg.startswith("Unterminated")
-                rest = self._text[error.pos :] if len(self._text) - error.pos < _LOOK_AHEAD else "\n"
-                if open_text or "\n" not in rest:
-                    if at_most is not None and held >= at_most:
+                is_near_end = len(self._text) - error.pos < _LOOK_AHEAD
+                # A word does not continue after the end of a line.
+                open_word = is_near_end and "\n" not in self._text[error.pos :]
+                if open_text or open_word:
+                    if at_most is not None and buffered >= at_most:
                         return _LONG
-                    if self._read(held + _WINDOW // 16):
+                    if self._read(buffered + _WINDOW // 16):
                         continue
                 self._position = error.pos
                 raise self.error(error.msg.removesuffix(" at"), open_text) from error
@@ -170,10 +187,12 @@ class _Text:
         """Return the refusal of the present position."""
         rest = self._text[self._position :]
         if not rest.strip() or (cause.startswith("Invalid control") and rest.startswith("\n")):
-            cut, self._position = True, min(self._position, len(self._text.rstrip()))
+            cut = True
+            self._position = min(self._position, len(self._text.rstrip()))
             self._line -= self._text.count("\n", self._position, self._counted)
             self._counted = min(self._counted, self._position)
-        cause = "it ends too early; is the file cut off?" if cut else cause
+        if cut:
+            cause = "it ends too early; is the file cut off?"
         return InputError(
             f"{self._file}, line {self.line()}, column {self._column_at(self._position)}: not JSON: {cause}"
         )

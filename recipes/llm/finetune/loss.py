@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from typing_extensions import override
 
 from lightning_dopt.strategies.sharded.calls import Calls
 
@@ -16,18 +17,22 @@ from .stored import IGNORED
 _ELEMENTS = 1 << 22
 _ROWS = 256
 """A chunk has at least this many logits and positions; smaller ones are slow."""
+_PROBE_START = 0.5
 
 
 class Shape(NamedTuple):
-    """What a model does to the output ``x`` of its head: ``scale * x``, or with a cap ``cap * tanh(scale * x / cap)``."""
+    """Turns the output ``x`` of a model's head into its logits: ``scale * x``, or ``cap * tanh(scale * x / cap)``."""
 
     scale: float = 1.0
     cap: float | None = None
 
     def __call__(self, logits: Tensor) -> Tensor:
-        """Apply it."""
-        scaled = logits if self.scale == 1 else logits * self.scale
-        return scaled if self.cap is None else self.cap * torch.tanh(scaled / self.cap)
+        """Scale and cap the output of a head."""
+        if self.scale != 1:
+            logits = logits * self.scale
+        if self.cap is None:
+            return logits
+        return self.cap * torch.tanh(logits / self.cap)
 
 
 class LeanLoss:
@@ -53,17 +58,21 @@ class LeanLoss:
             lean: ``False`` takes the model's logits.
             options: Options of the model's ``forward``.
         """
-        trained, head = targets != IGNORED, model.get_output_embeddings()
+        trained = targets != IGNORED
+        head = model.get_output_embeddings()
         hidden: list[Tensor] = []
 
         def take_input(_: nn.Module, args: tuple[Any, ...]) -> tuple[Tensor] | None:
             if not args or args[0].shape[:-1] != inputs.shape:
                 return None
             hidden.append(args[0])
+            # The head gets no positions, so it computes no logits.
             return (args[0][:1, :0].detach(),)
 
         def probe(_: nn.Module, args: tuple[Any, ...], output: Tensor) -> Tensor | None:
-            return _probe(head) if hidden and self._shape is None else None
+            if hidden and self._shape is None:
+                return _probe(head)
+            return None
 
         with ExitStack() as hooks:
             if lean and self._applies and _is_plain(head):
@@ -72,9 +81,10 @@ class LeanLoss:
             output = model(inputs, **options)
         if not hidden:
             return _summed(output.logits[trained], targets[trained]), output
+        if self._shape is None and len(hidden) == 1:
+            self._shape = _shape_of(output.logits, _probe(head), model.config)
         if self._shape is None:
-            self._shape = _shape_of(output.logits, _probe(head), model.config) if len(hidden) == 1 else None
-        if self._shape is None:
+            # This output has only the logits of the probe, so the model must run again.
             self._applies = False
             return self(model, inputs, targets, **options)
         return cross_entropy(hidden[0][trained], head.weight, head.bias, targets[trained], self._shape), output
@@ -89,21 +99,26 @@ def _is_plain(head: Any) -> bool:
 
 
 def _probe(head: nn.Linear) -> Tensor:
-    return torch.linspace(0.5, 60.0, head.out_features, device=head.weight.device, dtype=torch.float32)[None, None]
+    """Return known values that take the place of the head's output, to see what the model makes of them."""
+    values = torch.linspace(_PROBE_START, 60.0, head.out_features, device=head.weight.device, dtype=torch.float32)
+    return values[None, None]
 
 
 def _shape_of(logits: Tensor, given: Tensor, config: Any) -> Shape | None:
     """Find the shape that has turned the ``given`` output of the head into the logits."""
     if logits.shape != given.shape:
         return None
-    text, logits = config.get_text_config(), logits.detach().float()
+    text_config = config.get_text_config()
+    logits = logits.detach().float()
     first = logits.flatten()[0].cpu().double()
-    for cap in (
-        None,
-        *filter(None, (getattr(text, name, None) for name in ("final_logit_softcapping", "logits_soft_cap"))),
-    ):
-        scale = float(first if cap is None else cap * torch.atanh(first / cap)) / 0.5
-        shape = Shape(1.0 if abs(scale - 1) < 1e-5 else scale, cap)
+    caps = [getattr(text_config, name, None) for name in ("final_logit_softcapping", "logits_soft_cap")]
+    # For each possible cap, the first logit gives the scale, and the others confirm it.
+    for cap in (None, *filter(None, caps)):
+        uncapped = first if cap is None else cap * torch.atanh(first / cap)
+        scale = float(uncapped) / _PROBE_START
+        if abs(scale - 1) < 1e-5:
+            scale = 1.0
+        shape = Shape(scale, cap)
         if torch.allclose(shape(given), logits, rtol=1e-5):
             return shape
     return None
@@ -134,57 +149,78 @@ class _Chunked(torch.autograd.Function):
     """Computes the gradients with the loss, while the logits of a chunk exist: none is kept, and none computed twice."""
 
     @staticmethod
+    @override
     def forward(
         ctx: Any, hidden: Any, weight: Any, bias: Any, targets: Tensor, shape: Shape, rows: int, grad: bool
     ) -> Tensor:
         """Return the sum of the losses."""
         device = hidden.device.type
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else weight.dtype
+        dtype = weight.dtype
+        if torch.is_autocast_enabled(device):
+            dtype = torch.get_autocast_dtype(device)
         wide = torch.promote_types(dtype, torch.float32)
-        of_hidden, of_weight, of_bias = ctx.gradients = [
-            torch.zeros_like(tensor, dtype=wide) if grad and needed else None
-            for tensor, needed in zip((hidden, weight, bias), ctx.needs_input_grad, strict=False)
-        ]
+        gradients: list[Tensor | None] = [None, None, None]
+        for k, tensor in enumerate((hidden, weight, bias)):
+            if grad and ctx.needs_input_grad[k]:
+                gradients[k] = torch.zeros_like(tensor, dtype=wide)
+        grad_hidden, grad_weight, grad_bias = gradients
+        ctx.gradients = gradients
         ctx.save_for_backward(hidden, weight, bias, targets)
-        ctx.shape, ctx.dtype = shape, dtype
-        matrix, offsets = weight.to(dtype), None if bias is None else bias.to(dtype)
+        ctx.shape = shape
+        ctx.dtype = dtype
+
+        matrix = weight.to(dtype)
+        offsets = None if bias is None else bias.to(dtype)
         total = hidden.new_zeros((), dtype=wide)
         for start in range(0, len(hidden), rows):
-            chunk, wanted = hidden[start : start + rows].to(dtype), targets[start : start + rows, None]
+            chunk = hidden[start : start + rows].to(dtype)
+            wanted = targets[start : start + rows, None]
             logits = shape(functional.linear(chunk, matrix, offsets).to(wide))
-            slope = None if shape.cap is None or not grad else 1 - (logits / shape.cap).square_()
+            slope = None
+            if grad and shape.cap is not None:
+                slope = 1 - (logits / shape.cap).square_()
+            # From here on the logits are overwritten in place, so that no second tensor of their size is needed.
             logits -= logits.amax(1, keepdim=True)
             total -= logits.gather(1, wanted).sum()
             sums = logits.exp_().sum(1, keepdim=True)
             total += sums.log().sum()
-            if grad:  # of the logits: the probabilities, less 1 at the target
+            if grad:
+                # The gradient of the logits is the probabilities, less 1 at the target.
                 logits.div_(sums).scatter_add_(1, wanted, -torch.ones_like(sums))
-                errors = (logits if slope is None else logits.mul_(slope)).to(dtype)
-                if of_hidden is not None:
-                    of_hidden[start : start + rows] = errors @ matrix
-                if of_weight is not None and dtype == wide:
-                    of_weight.addmm_(errors.T, chunk)
-                elif of_weight is not None:
-                    of_weight += errors.T @ chunk
-                if of_bias is not None:
-                    of_bias += logits.sum(0)
-                del errors
+                if slope is not None:
+                    logits.mul_(slope)
+                grad_logits = logits.to(dtype)
+                if grad_hidden is not None:
+                    grad_hidden[start : start + rows] = grad_logits @ matrix
+                if grad_weight is not None and dtype == wide:
+                    grad_weight.addmm_(grad_logits.T, chunk)
+                elif grad_weight is not None:
+                    grad_weight += grad_logits.T @ chunk
+                if grad_bias is not None:
+                    grad_bias += logits.sum(0)
+                del grad_logits
             del logits, slope  # before the next chunk's are allocated
         return total
 
     @staticmethod
-    def backward(ctx: Any, outer: Tensor) -> tuple[Tensor | None, ...]:
+    @override
+    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         """Scale the gradients in place. A second pass, or one for second derivatives, takes all logits at once."""
-        gradients, ctx.gradients = ctx.gradients, None
+        gradients = ctx.gradients
+        ctx.gradients = None
         if gradients is not None and not torch.is_grad_enabled():
-            factor = outer * ctx.shape.scale
-            return *(None if each is None else each.mul_(factor) for each in gradients), *[None] * 4
+            factor = grad_output * ctx.shape.scale
+            for gradient in gradients:
+                if gradient is not None:
+                    gradient.mul_(factor)
+            return *gradients, None, None, None, None
         hidden, weight, bias, targets = ctx.saved_tensors
-        keeps_graph, needed = torch.is_grad_enabled(), ctx.needs_input_grad
+        keeps_graph = torch.is_grad_enabled()
+        needed = ctx.needs_input_grad
         with torch.enable_grad():
             # Copies stop the gradient here: with tied weights it would also reach the weight through the hidden states.
             given = [None if each is None else each.to(ctx.dtype, copy=True) for each in (hidden, weight, bias)]
             loss = _whole(*given, targets, ctx.shape)  # type: ignore[arg-type, call-arg]
         chosen = [each for each, wanted in zip(given, needed, strict=False) if wanted]
-        found = iter(torch.autograd.grad(loss, chosen, outer, create_graph=keeps_graph))  # type: ignore[arg-type]
+        found = iter(torch.autograd.grad(loss, chosen, grad_output, create_graph=keeps_graph))  # type: ignore[arg-type]
         return tuple(next(found) if wanted else None for wanted in needed)

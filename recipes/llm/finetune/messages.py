@@ -50,7 +50,9 @@ def is_empty(value: Any) -> bool:
 
 def is_chat(value: Any) -> bool:
     """Check for a list of messages."""
-    first = value[0] if isinstance(value, list) and value else None
+    if not isinstance(value, list) or not value:
+        return False
+    first = value[0]
     return isinstance(first, dict) and any(normalized(key) in _ROLE_KEYS for key in first)
 
 
@@ -68,7 +70,9 @@ def as_text(value: Any, what: str) -> str:
         return ""
     if not isinstance(value, (str, int, float)):
         raise RefusalError(f"{what} must be a text, not {str(value)[:60]!r}")
-    text = json.dumps(value) if isinstance(value, bool) else getattr(value, "spelling", str(value))
+    if isinstance(value, bool):
+        return json.dumps(value)
+    text = getattr(value, "spelling", str(value))
     try:
         text.encode()
     except UnicodeEncodeError as error:
@@ -82,10 +86,12 @@ def as_list(value: Any, column: str) -> list[Any]:
     Raises:
         ValueError: the value is no list.
     """
-    try:
-        parsed = json.loads(value, strict=False) if isinstance(value, str) else value
-    except json.JSONDecodeError as error:
-        raise RefusalError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
+    parsed = value
+    if isinstance(value, str):
+        try:
+            parsed = json.loads(value, strict=False)
+        except json.JSONDecodeError as error:
+            raise RefusalError(f"{column!r} must be a list, or one written as JSON ({error.msg})") from error
     if not isinstance(parsed, list):
         raise RefusalError(f"{column!r} must be a list, not {str(value)[:60]!r}")
     return [_object(entry) for entry in parsed]
@@ -100,7 +106,9 @@ def as_chat(value: Any) -> list[Message] | None:
     except ValueError:
         return None
     has_content = is_chat(entries) and any(normalized(key) in _CONTENT_KEYS for key in entries[0])
-    return as_messages(entries) if has_content or is_chat(value) else None
+    if has_content or is_chat(value):
+        return as_messages(entries)
+    return None
 
 
 def as_messages(entries: list[Any]) -> list[Message]:
@@ -121,35 +129,44 @@ def _object(value: Any) -> Any:
 
 
 def _message(given: Any, what: str) -> Message:
-    cells = {normalized(key): value for key, value in given.items()} if isinstance(given, dict) else {}
+    cells = {}
+    if isinstance(given, dict):
+        cells = {normalized(key): value for key, value in given.items()}
     message = {key: value for key, value in cells.items() if not is_empty(value)}
     role = _pop(message, _ROLE_KEYS)
     calls = _pop(message, ("tool_calls", "function_call"))
-    if role is None or (calls is None and not cells.keys() & set(_CONTENT_KEYS)):
+    has_content = calls is not None or any(key in cells for key in _CONTENT_KEYS)
+    if role is None or not has_content:
         raise RefusalError(f"{what} must have a 'role' and a 'content', not {str(given)[:60]!r}")
     name = normalized(str(role))
     if name not in _ROLES:
         raise RefusalError(f"{what} has the role {role!r}; known are system, user, assistant and tool")
     content = _pop(message, _CONTENT_KEYS)
     if name == "function_call":
-        calls, content = content, None
+        calls = content
+        content = None
     weight = _pop(message, _WEIGHT_KEYS)
     reasoning = _pop(message, REASONING_KEYS)
     message |= {"role": _ROLES[name], "content": as_text(content, f"the content of {what}")}
-    if message["role"] == "assistant" and weight is not None and not _counts(weight, what):
+    if message["role"] == "assistant" and weight is not None and not _is_trained(weight, what):
         message["weight"] = 0
     if reasoning is not None:
         message["reasoning_content"] = as_text(reasoning, f"the reasoning of {what}")
-    if calls := _calls(calls, what):
+    calls = _calls(calls, what)
+    if calls:
         message["tool_calls"] = calls
     return message
 
 
 def _pop(cells: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    return next((cells.pop(key) for key in keys if key in cells), None)
+    """Remove and return the value of the first key that is present."""
+    for key in keys:
+        if key in cells:
+            return cells.pop(key)
+    return None
 
 
-def _counts(weight: Any, what: str) -> bool:
+def _is_trained(weight: Any, what: str) -> bool:
     spelled = normalized(str(weight)).removesuffix(".0")
     if spelled not in ("0", "false", "1", "true"):
         raise RefusalError(f"{what} has the weight {weight!r}; it must be 0 or 1")
@@ -159,16 +176,22 @@ def _counts(weight: Any, what: str) -> bool:
 def _calls(value: Any, what: str) -> list[dict[str, Any]]:
     """Return tool calls with ``type`` and ``function``, which has the ``name``, and the ``arguments`` as an object."""
     value = _object(value)
-    entries = [value] if isinstance(value, dict) else as_list(value or [], f"the tool calls of {what}")
-    calls = []
-    for entry in entries:
-        function = _object(entry.get("function") or entry) if isinstance(entry, dict) else None
-        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-            raise RefusalError(f"a tool call of {what} must have a 'name', not {str(entry)[:60]!r}")
-        given = function.get("arguments", function.get("parameters"))
-        arguments = {} if is_empty(given) else _object(given)
-        if not isinstance(arguments, dict):
-            raise RefusalError(f"the arguments of a tool call of {what} must be a JSON object, not {str(given)[:60]!r}")
-        identity = {"id": entry["id"]} if entry.get("id") else {}
-        calls.append({**identity, "type": "function", "function": {"name": function["name"], "arguments": arguments}})
-    return calls
+    if isinstance(value, dict):
+        return [_call(value, what)]
+    return [_call(entry, what) for entry in as_list(value or [], f"the tool calls of {what}")]
+
+
+def _call(entry: Any, what: str) -> dict[str, Any]:
+    function = None
+    if isinstance(entry, dict):
+        function = _object(entry.get("function") or entry)
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise RefusalError(f"a tool call of {what} must have a 'name', not {str(entry)[:60]!r}")
+    given = function.get("arguments", function.get("parameters"))
+    arguments = {} if is_empty(given) else _object(given)
+    if not isinstance(arguments, dict):
+        raise RefusalError(f"the arguments of a tool call of {what} must be a JSON object, not {str(given)[:60]!r}")
+    call = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+    if entry.get("id"):
+        return {"id": entry["id"], **call}
+    return call

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from torch import Tensor
 from torchmetrics.text import Perplexity
+from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.export import causal_lm
@@ -100,15 +101,7 @@ class CausalLM(WholeRun):
         self.weights_dtype = check_choice(owner, "dtype", dtype, ("float32", "bfloat16"))
         self.samples = check_int(owner, "samples", samples, 0)
         self.sample_tokens = check_int(owner, "sample_tokens", sample_tokens, 1)
-        if dtype != "float32" and not lora:
-            raise InputError(
-                f"--model.dtype={dtype}: would round small updates away; add --model.lora 8, or take --trainer.precision "
-                "bf16-mixed instead"
-            )
-        if quantize not in (None, 4):
-            raise InputError(f"--model.quantize={quantize}: must be 4, or null")
-        if quantize and not lora:
-            raise InputError("--model.quantize=4: quantized weights cannot be trained; add --model.lora 8")
+        _check_precision(dtype, quantize, lora)
         self.quantize = quantize
         self.tokenization = self._tokenization(chat_template)
         self.tokenizer = self.tokenization.tokenizer
@@ -120,8 +113,9 @@ class CausalLM(WholeRun):
             if not self.model.supports_gradient_checkpointing:
                 raise InputError(f"--model.activation_checkpointing: {type(self.model).__name__} does not support it")
             self.model.gradient_checkpointing_enable({"use_reentrant": False})
+        self._use_cache = getattr(config, "use_cache", True)
         # Pipelines call the model with one tensor, so this cannot be an argument of the call.
-        self._use_cache, config.use_cache = getattr(config, "use_cache", True), False
+        config.use_cache = False
         self.model.train()
         self.perplexity = _Perplexity()
         self._loss = LeanLoss()
@@ -155,12 +149,13 @@ class CausalLM(WholeRun):
         return Tokenization.of(os.path.expanduser(name), chat_template, adapter=lora > 0)
 
     def shared_facts(self) -> dict[str, Any]:
-        """Return what all ranks and sites must agree on, besides the weights: digests of the tokenizer and the template."""
+        """Return what all ranks and sites must agree on, besides the weights: hashes of the tokenizer and the template."""
         facts = self.tokenization.facts() | runs.lora_facts(self.lora, self._lora_options)
         if self._is_quantized:
             facts["the quantized weights of --model.name, with their scales"] = self._pretrained
         return facts
 
+    @override
     def setup(self, stage: str) -> None:
         """Refuse ranks that have loaded different models or options. Collective."""
         if stage != "fit":
@@ -212,55 +207,67 @@ class CausalLM(WholeRun):
 
     def _total(self, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Return the sum of the losses of a batch."""
-        return self._loss(self.model, *batch, self._is_lean)[0]
+        total, _ = self._loss(self.model, *batch, self._is_lean)
+        return total
 
     def _objective(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor | float]:
-        """Return that sum, and what is added to the mean loss."""
+        """Return the sum of the losses of a batch, and a penalty that is added to the mean loss."""
         return self._total(batch), 0.0
 
+    @override
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         """Return the loss; ``train/loss`` is the mean over the tokens of this rank's batch."""
         if self._data.private:
             return self._private_step(batch)
-        (total, penalty), tokens = self._objective(batch), _tokens(batch)
+        inputs, _ = batch
+        total, penalty = self._objective(batch)
+        tokens = _tokens(batch)
         self.log("train/loss", total.detach() / tokens, prog_bar=True, batch_size=tokens)
-        return total / (len(batch[0]) * self._data.tokens_per_example) + penalty
+        return total / (len(inputs) * self._data.tokens_per_example) + penalty
 
     def _private_step(self, batch: tuple[Tensor, Tensor]) -> Tensor:
-        """Return the mean over the tokens of one example. A whole batch is only logged, and a few of its examples do for that."""
+        """Return the mean loss over the tokens of one example.
+
+        The call with a whole batch only serves the log, for which a few of its examples are enough.
+        """
         inputs, targets = (tensor[:_LOGGED] for tensor in batch)
         length = int((targets != IGNORED).any(0).nonzero().max()) + 1  # without the padding for longer examples
         loss = self._total((inputs[:, :length], targets[:, :length])) / (targets != IGNORED).sum()
         self.log("train/loss", loss.detach(), prog_bar=True, batch_size=len(inputs))
         return loss
 
+    @override
     def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
         """Add a batch to the perplexity over the tokens of all ranks."""
         tokens = _tokens(batch)
         self.perplexity.update(self._total(batch), tokens)
         self.log("val/perplexity", self.perplexity, batch_size=tokens)
 
+    @override
     def on_validation_epoch_end(self) -> None:
         """Log the loss by the perplexity: Lightning's own weighted mean rounds the ranks' mean number of tokens down."""
         self.log("val/loss", self.perplexity.compute().log(), prog_bar=True, sync_dist=True)
 
+    @override
     def validation_metrics(self, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
-        """See :class:`WholeRun`."""
         for batch in batches:
             self.perplexity.update(self._total(batch), _tokens(batch))
         perplexity = self.perplexity.compute()
         self.perplexity.reset()
         return {"val/loss": perplexity.log(), "val/perplexity": perplexity}
 
+    @override
     def configure_optimizers(self) -> Any:
-        """AdamW, or SGD for a strategy without gradients; with a warm-up and a linear decay."""
+        """Return AdamW, or SGD for a strategy without gradients, with a warm-up and a linear decay."""
         trainer = self.trainer
-        usual = 1e-3 * rate_factor(trainer) if self.lora else 1e-4
+        default_lr = 1e-3 * rate_factor(trainer) if self.lora else 1e-4
 
-        def earlier() -> float:
-            return planned_factor(trainer) if self.lora and not self.lr else 1.0
+        def factor_of_earlier_release() -> float:
+            if self.lora and not self.lr:
+                return planned_factor(trainer)
+            return 1.0
 
-        return runs.optimizer(self, self.lr, usual, self.weight_decay, self.warmup, earlier)
+        return runs.optimizer(self, self.lr, default_lr, self.weight_decay, self.warmup, factor_of_earlier_release)
 
     @property
     def _data(self) -> TextData:
@@ -268,6 +275,7 @@ class CausalLM(WholeRun):
 
     # ------------------------------------------------------------------ samples
 
+    @override
     def on_train_end(self) -> None:
         """Generate with a sharded model, which needs all ranks and their devices."""
         super().on_train_end()
@@ -280,15 +288,22 @@ class CausalLM(WholeRun):
         self._print_samples()
         self.reshard()  # type: ignore[operator]
 
+    @override
     def on_fit_end(self) -> None:
         """Generate on rank 0, when a pipeline has made the model whole again."""
-        strategy = self.trainer.strategy
-        whole = strategy.whole_at_end if isinstance(strategy, PipelineStrategy) else not self._sharded
-        if self.samples and whole and self.trainer.is_global_zero and self.trainer.global_step:  # not in dopt tune
+        has_trained = self.trainer.global_step > 0  # `dopt tune` takes no step
+        if self.samples and self._is_whole_at_end and self.trainer.is_global_zero and has_trained:
             device = self.model.device
-            self.model.to(strategy.root_device)
+            self.model.to(self.trainer.strategy.root_device)
             self._print_samples()
             self.model.to(device)
+
+    @property
+    def _is_whole_at_end(self) -> bool:
+        strategy = self.trainer.strategy
+        if isinstance(strategy, PipelineStrategy):
+            return strategy.whole_at_end
+        return not self._sharded
 
     @property
     def _sharded(self) -> bool:
@@ -310,22 +325,30 @@ class CausalLM(WholeRun):
         options = {"lora": self.lora, "lr": self.lr, "warmup": self.warmup, "weight_decay": self.weight_decay}
         return options | {"dtype": self.weights_dtype, "quantize": self.quantize} | self._lora_options
 
-    def _run(self) -> runs.Run:
+    def _run(self) -> runs.RunIdentity:
         return {"name": self.name, "pretrained": self._pretrained, "options": self._options()}
 
     def _describe(self) -> dict[str, Any]:
-        if self._about is None:
-            config = self.model.config.get_text_config()
-            config.use_cache = self._use_cache
-            self._about = export.describe(self.model, self.tokenizer, files=self._files)
-            config.use_cache = False
-            name = causal_lm.absolute(self.name)
-            self._about["start"] = {"name": name, "lora": self.lora, "dtype": self.weights_dtype}
-            self._about["start"] |= {"quantize": self.quantize} if self.quantize else {}
-            self._about["start"] |= {key: value for key, value in self._lora_options.items() if value is not None}
-            self._about |= {"checksum": self._pretrained, "stops": causal_lm.stop_tokens(self.model, self.tokenizer)}
-        return self._about
+        """Return the description of the model for ``dopt export``. It is made once."""
+        if self._about is not None:
+            return self._about
+        # The exported configuration gets the original setting, which training has turned off.
+        config = self.model.config.get_text_config()
+        config.use_cache = self._use_cache
+        about = export.describe(self.model, self.tokenizer, files=self._files)
+        config.use_cache = False
 
+        start = {"name": causal_lm.absolute(self.name), "lora": self.lora, "dtype": self.weights_dtype}
+        if self.quantize:
+            start["quantize"] = self.quantize
+        start |= {key: value for key, value in self._lora_options.items() if value is not None}
+        about["start"] = start
+        about["checksum"] = self._pretrained
+        about["stops"] = causal_lm.stop_tokens(self.model, self.tokenizer)
+        self._about = about
+        return about
+
+    @override
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add what ``dopt export`` and a resumed run need, and leave frozen weights out."""
         converted = {"bf16-true": "bfloat16", "16-true": "float16", "64-true": "float64"}.get(self.trainer.precision)
@@ -333,17 +356,24 @@ class CausalLM(WholeRun):
         checkpoint[export.KEY] = {**self._describe(), "converted": converted, "card": card}
         checkpoint[self._key] = self._run()
         if self.lora and not self._sharded:  # a sharded checkpoint is loaded with all its entries
-            frozen = {name for name, p in self.named_parameters(remove_duplicate=False) if ".lora_" not in name}
-            state = checkpoint["state_dict"].items()  # the scales of a quantized weight lie below its name
-            checkpoint["state_dict"] = {
-                k: v for k, v in state if frozen.isdisjoint((k, k.partition(".weight.")[0] + ".weight"))
-            }
+            checkpoint["state_dict"] = self._without_frozen(checkpoint["state_dict"])
 
+    def _without_frozen(self, state: dict[str, Any]) -> dict[str, Any]:
+        frozen = {name for name, _ in self.named_parameters(remove_duplicate=False) if ".lora_" not in name}
+        kept = {}
+        for name, value in state.items():
+            # The scales of a quantized weight lie below its name, as in "q_proj.weight.absmax".
+            weight_name = name.partition(".weight.")[0] + ".weight"
+            if name not in frozen and weight_name not in frozen:
+                kept[name] = value
+        return kept
+
+    @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Refuse the checkpoint of another model, or, to continue training, of other options.
 
         Raises:
-            InputError: it is one.
+            InputError: the model or an option differs from the checkpoint's.
         """
         runs.refuse_other_checkpoint(self._trainer, checkpoint.get(self._key), self._run())
         super().on_load_checkpoint(checkpoint)
@@ -352,6 +382,7 @@ class CausalLM(WholeRun):
 class _Perplexity(Perplexity):
     """Also takes a sum of losses with its number of tokens, which needs no logits."""
 
+    @override
     def update(self, preds: Tensor, target: Tensor | int) -> None:
         if isinstance(target, Tensor):
             super().update(preds, target)
@@ -361,4 +392,19 @@ class _Perplexity(Perplexity):
 
 
 def _tokens(batch: tuple[Tensor, Tensor]) -> int:
-    return int((batch[1] != IGNORED).sum())
+    """Count the tokens of a batch that have a loss."""
+    _, targets = batch
+    return int((targets != IGNORED).sum())
+
+
+def _check_precision(dtype: str, quantize: int | None, lora: int) -> None:
+    """Refuse weights of few bits, unless LoRA leaves them frozen."""
+    if dtype != "float32" and not lora:
+        raise InputError(
+            f"--model.dtype={dtype}: would round small updates away; add --model.lora 8, or take --trainer.precision "
+            "bf16-mixed instead"
+        )
+    if quantize not in (None, 4):
+        raise InputError(f"--model.quantize={quantize}: must be 4, or null")
+    if quantize and not lora:
+        raise InputError("--model.quantize=4: quantized weights cannot be trained; add --model.lora 8")

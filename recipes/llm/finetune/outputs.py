@@ -22,7 +22,7 @@ _CONTENTS = (
 
 
 def without_outputs(files: Iterable[Path], root: Path) -> list[Path]:
-    """Return the other files. The root itself is never taken for an output, since the user has named it."""
+    """Return the files that are no outputs. The root itself is never taken for one, since the user has named it."""
 
     @cache
     def is_output(folder: Path) -> bool:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch.utils.data import DataLoader, Dataset
 from tqdm.auto import tqdm
+from typing_extensions import override
 
 from lightning_dopt.files import COMPRESSED
 
@@ -32,21 +33,27 @@ _FEW = 8
 
 def with_progress(files: Sequence[Path], read: Callable[[Path], Iterable[Placed]]) -> Iterator[Placed]:
     """Yield the records of files. A bar appears after two seconds; in a log it is written twice a minute."""
+    # The size of a compressed or binary file does not tell how many characters it has.
     packed = any(file.suffix.lower() in COMPRESSED or format_of(file) in ("parquet", "arrow") for file in files)
     sizes = [file.stat().st_size for file in files]
-    options = {"unit": "B", "unit_scale": True, "delay": 2, "mininterval": 0.2 if sys.stderr.isatty() else 30}
-    with _Bar(desc="tokenizing", total=None if packed else sum(sizes), miniters=_BATCH, **options) as bar:
+    total = None if packed else sum(sizes)
+    interval = 0.2 if sys.stderr.isatty() else 30
+    options = {"unit": "B", "unit_scale": True, "delay": 2, "mininterval": interval}
+    with _Bar(desc="tokenizing", total=total, miniters=_BATCH, **options) as bar:
         for file, left in zip(files, sizes, strict=True):
             for place, record in read(file):
-                step = record.size if packed else min(record.size, left)
+                step = record.size
+                if not packed:
+                    step = min(step, left)
                 left -= step
                 bar.update(step)
                 yield place, record
-            bar.update(0 if packed else left)
+            if not packed:
+                bar.update(left)
 
 
 class _Bar(tqdm):
-    monitor_interval = 0  # no thread, whose lock a forked worker could inherit
+    monitor_interval = 0  # a monitor thread could have the lock at the moment when a worker is forked
 
 
 def mapped(work: Callable[[list[Placed]], T], records: Iterable[Placed]) -> Iterator[T]:
@@ -61,7 +68,7 @@ def mapped(work: Callable[[list[Placed]], T], records: Iterable[Placed]) -> Iter
         yield from map(work, chain(first, batches))
         return
     loader: Any = DataLoader(
-        _Work(work),
+        _BatchResults(work),
         batch_size=None,
         sampler=chain(first, batches),
         num_workers=workers,
@@ -91,23 +98,29 @@ def _one_thread(worker: int) -> None:
 
 
 def _batches(records: Iterable[Placed]) -> Iterator[list[Placed]]:
-    batch, size = [], 0
-    for placed in records:
-        batch.append(placed)
-        size += placed[1].size
+    batch = []
+    size = 0
+    for place, record in records:
+        batch.append((place, record))
+        size += record.size
         if size >= _BATCH:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
 
-class _Work(Dataset[Any]):
-    """Takes a batch for its index. It returns a refusal, since the loader would put a traceback into its text."""
+class _BatchResults(Dataset[Any]):
+    """A data set that is indexed by batches of records.
+
+    A refusal is returned instead of raised, since the loader would put a traceback into its text.
+    """
 
     def __init__(self, work: Callable[[list[Placed]], Any]) -> None:
         self.work = work
 
+    @override
     def __getitem__(self, batch: Any) -> Any:
         try:
             return self.work(batch)

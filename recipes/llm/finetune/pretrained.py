@@ -1,4 +1,4 @@
-"""Load a pretrained model whole or not at all, and what the data needs of it without its weights."""
+"""Check a pretrained model, and refuse one that would load only in part. Its tokenization is available without its weights."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _PROBE = " Größe:\n\t12.5 %, 東京 \N{SLIGHTLY SMILING FACE}"
 
 @dataclass
 class Tokenization:
-    """What the data needs to know of a model.
+    """The facts about a model that decide how data is tokenized for it.
 
     Attributes:
         name: On the hub, or a folder.
@@ -73,13 +73,12 @@ class Tokenization:
         text = config.get_text_config()
         if chat_template is not None:
             tokenizer.chat_template = _template_in(chat_template)
-        elif not tokenizer.chat_template and text is not config and (file := _file(name, "chat_template.json")):
-            tokenizer.chat_template = _template_in(file)  # where the processor of a model for pictures keeps it
-        generation = transformers.GenerationConfig.from_model_config(config)
-        with suppress(OSError):  # it has no such file
-            generation = transformers.GenerationConfig.from_pretrained(name)
-        own = generation.eos_token_id
-        stops = [] if own is None else [own] if isinstance(own, int) else list(own)
+        elif not tokenizer.chat_template and text is not config:
+            # A model that also takes images keeps its template with the files of its processor.
+            file = _file(name, "chat_template.json")
+            if file:
+                tokenizer.chat_template = _template_in(file)
+        stops = _configured_stops(name, config)
         ordinary = [stop for stop in stops if stop not in special_ids(tokenizer)]
         if ordinary and tokenizer.eos_token_id not in stops and not adapter:
             rank_zero_warn(
@@ -100,7 +99,8 @@ class Tokenization:
         import transformers
 
         tokenizer = self.tokenizer
-        facts = self.facts()  # first, since a call resets truncation and padding, which are among the rules
+        # This comes first: it calls the tokenizer, which resets the truncation and padding that are among its rules.
+        facts = self.facts()
         if tokenizer.is_fast:
             rules = tokenizer.backend_tokenizer.to_str()
         else:
@@ -109,16 +109,31 @@ class Tokenization:
         plain = {k: v for k, v in tokenizer.init_kwargs.items() if isinstance(v, bool) and "local" not in k}
         settings = [type(tokenizer).__name__, plain, str(tokenizer.special_tokens_map), tokenizer.truncation_side]
         versions = [transformers.__version__, tokenizers.__version__]
-        return [facts, _digest([rules, settings]), versions, self.vocab_size, list(self.stops), self.adapter]
+        return [facts, _hash_of([rules, settings]), versions, self.vocab_size, list(self.stops), self.adapter]
 
     def facts(self) -> dict[str, str]:
-        """Return digests of the tokenizer and of the template; a model without a template has the plain one."""
+        """Return hashes of the tokenizer and of the template; a model without a template has the plain one."""
         tokenizer = self.tokenizer
         tokens = [sorted(tokenizer.get_vocab().items()), tokenizer.eos_token_id, list(tokenizer(_PROBE)["input_ids"])]
         return {
-            "the tokenizer of --model.name": _digest(tokens),
-            "the template (--model.chat_template)": _digest(tokenizer.chat_template or plain_template(tokenizer)),
+            "the tokenizer of --model.name": _hash_of(tokens),
+            "the template (--model.chat_template)": _hash_of(tokenizer.chat_template or plain_template(tokenizer)),
         }
+
+
+def _configured_stops(name: str, config: Any) -> list[int]:
+    """Return the tokens at which the files of a model end a generation."""
+    import transformers
+
+    generation = transformers.GenerationConfig.from_model_config(config)
+    with suppress(OSError):  # the model has no generation_config.json
+        generation = transformers.GenerationConfig.from_pretrained(name)
+    stops = generation.eos_token_id
+    if stops is None:
+        return []
+    if isinstance(stops, int):
+        return [stops]
+    return list(stops)
 
 
 def special_ids(tokenizer: Any) -> set[int]:
@@ -175,15 +190,14 @@ def load(
             "--model.quantize=4: needs the extra `quantize`: pip install bitsandbytes 'transformers>=4.53'"
         )
     check = partial(check_weights, name, ignored)
-    with loading(name, f" with --model.attention={attention}" if attention else ""), causal_lm.bars_on_terminals_only():
+    how = f" with --model.attention={attention}" if attention else ""
+    with loading(name, how), causal_lm.bars_on_terminals_only():
         model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize, **adapters)
         stored = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     # Some classes skip the other parts of their model by design, and report nothing.
-    if (
-        not (lora or ignored)
-        and stored.get_text_config() is not stored
-        and model.config.get_text_config() is model.config
-    ):
+    files_have_other_parts = stored.get_text_config() is not stored
+    model_has_only_text = model.config.get_text_config() is model.config
+    if files_have_other_parts and model_has_only_text and not (lora or ignored):
         raise InputError(
             f"--model.name={name}: {type(model).__name__} has only its part for text, and the export would lose the others; "
             """add --model.lora 8, or if that is meant, --model.ignore_weights '["*vis*"]'"""
@@ -205,12 +219,14 @@ def processor_files(name: str, config: Any) -> list[str]:
     if config.get_text_config() is config:
         return []
     names = ("processor_config.json", "preprocessor_config.json", "video_preprocessor_config.json")
-    return [file for file in (_file(name, file) for file in names) if file is not None]
+    paths = [_file(name, file) for file in names]
+    return [path for path in paths if path is not None]
 
 
 def check_folder(name: str) -> None:
     """Refuse a name that is meant as a folder, but has no model."""
-    if not os.path.isdir(name) and (os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1):
+    is_local = os.path.exists(name) or name.startswith((".", "/")) or name.count("/") > 1
+    if is_local and not os.path.isdir(name):
         raise InputError(f"--model.name={name}: no such folder")
     if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
         if os.path.exists(f"{name}/adapter_config.json"):
@@ -234,15 +250,18 @@ def _check_causal(name: str, config: Any) -> None:
 
 
 def check_weights(name: str, ignored: Sequence[str], report: Mapping[str, Any]) -> None:
-    """Refuse a model that would start partly from random numbers, or whose export would lack something."""
+    """Refuse a model that would start partly from random numbers, or would be exported without some of its weights."""
     causes = {
         "missing_keys": "its files lack weights, which would start from random numbers",
         "unexpected_keys": "the model would lose weights of its files",
     }
     for kind, cause in causes.items():
         keys = sorted(key for key in report[kind] if not _CONSTANTS.search(key))
-        if keys := [key for key in keys if not any(fnmatch(key, pattern) for pattern in ignored)]:
-            modules = sorted({key.partition(".")[0] + ".*" for key in keys}) if len(keys) > 3 else keys
+        keys = [key for key in keys if not any(fnmatch(key, pattern) for pattern in ignored)]
+        if keys:
+            modules = keys
+            if len(keys) > 3:
+                modules = sorted({key.partition(".")[0] + ".*" for key in keys})
             patterns = ", ".join(f'"{pattern}"' for pattern in (*ignored, *modules))
             raise InputError(
                 f"--model.name={name}: {cause}: {listed(keys, 3)}; if that is meant, add --model.ignore_weights '[{patterns}]'"
@@ -283,5 +302,5 @@ def loading(name: str, how: str = "") -> Iterator[None]:
         raise InputError(f"--model.name={name}: cannot load the model{how}: {cause}") from error
 
 
-def _digest(value: Any) -> str:
+def _hash_of(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]

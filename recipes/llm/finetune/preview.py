@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_MARKS = "⟦", "⟧"
+_OPEN = "⟦"
+_CLOSE = "⟧"
 _SHOWN = 300
 """Characters that are shown of each end of a long passage."""
 
-LEGEND = f"{_MARKS[0]}...{_MARKS[1]} is trained on"
+LEGEND = f"{_OPEN}...{_CLOSE} is trained on"
 
 
 def marked(ids: Tensor, marks: Tensor, tokenizer: Any) -> str:
@@ -23,7 +24,9 @@ def marked(ids: Tensor, marks: Tensor, tokenizer: Any) -> str:
         text = tokenizer.decode([token for token, _ in group], clean_up_tokenization_spaces=False)
         if len(text) > 3 * _SHOWN:
             text = f"{text[:_SHOWN]} [{len(text) - 2 * _SHOWN:,} more characters] {text[-_SHOWN:]}"
-        pieces.append(text.join(_MARKS) if trained else text)
+        if trained:
+            text = f"{_OPEN}{text}{_CLOSE}"
+        pieces.append(text)
     return "".join(pieces)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,7 @@ class Text:
 
     @property
     def size(self) -> int:
-        """About its characters in a file."""
+        """The approximate number of its characters in a file."""
         return len(self.text) + 1
 
 
@@ -38,7 +38,7 @@ class Chat:
 
     @property
     def size(self) -> int:
-        """About its characters in a file."""
+        """The approximate number of its characters in a file."""
         return 1 + sum(len(message["content"]) + 30 for message in self.messages)
 
 
@@ -89,11 +89,20 @@ class Columns:
         """Return the one or two of these columns that are trained on, or none."""
         present = {normalized(name) for name in names}
         if self.names is not None:
-            return self.names if present.issuperset(self.names) else []
-        chats, prompts, answers, texts = (
-            [name for name in known if name in present][:1] for known in (_CHATS, _PROMPTS, _ANSWERS, _TEXTS)
-        )
-        return chats or (prompts + answers if prompts and answers else texts)
+            if present.issuperset(self.names):
+                return self.names
+            return []
+        chat = _first_in(_CHATS, present)
+        if chat:
+            return [chat]
+        prompt = _first_in(_PROMPTS, present)
+        answer = _first_in(_ANSWERS, present)
+        if prompt and answer:
+            return [prompt, answer]
+        text = _first_in(_TEXTS, present)
+        if text:
+            return [text]
+        return []
 
     def is_row(self, names: Iterable[str]) -> bool:
         """Check that an object of JSON with these keys is a row, and no wrapper around rows."""
@@ -124,8 +133,10 @@ class Columns:
         """
         if is_empty(row) or (isinstance(row, dict) and all(map(is_empty, row.values()))):
             return None
+        if isinstance(row, list):
+            return Chat(as_messages(row))
         if not isinstance(row, dict):
-            return Chat(as_messages(row)) if isinstance(row, list) else Text(as_text(row, "the row"))
+            return Text(as_text(row, "the row"))
         if not self.fit(row):
             raise RefusalError(self.lacking(row))
         cells = _Cells(row)
@@ -136,32 +147,32 @@ class Columns:
         return record
 
     def _record(self, cells: _Cells, chosen: list[str]) -> Record:
-        first = cells.take(chosen[0])
+        column = chosen[0]
+        value = cells.take(column)
         if len(chosen) == 2:
-            messages = self._pair(cells, first, *chosen)
-        elif first is None:
-            return Chat([]) if chosen[0] in _CHATS else Text("")
-        elif chosen[0] in _CHATS or as_chat(first):
-            messages = as_messages(as_list(first, chosen[0]))
-            answer = cells.first(_ANSWERS) if self.names is None else None
-            if answer and messages and messages[-1]["role"] != "assistant":  # the chat is its prompt
-                messages = _context(messages) + _answers(cells.take(answer), answer, listed=True)
-        else:
-            return Text(as_text(first, repr(chosen[0])))
-        if history := cells.first(_HISTORIES):
-            start = int(bool(messages) and messages[0]["role"] == "system")
-            messages[start:start] = _history(cells.take(history), history)
-        system = cells.first(_SYSTEMS)
-        if system and all(message["role"] != "system" for message in messages):
-            messages.insert(0, {"role": "system", "content": as_text(cells.take(system), repr(system))})
-        tools = cells.first(_TOOLS)
-        return Chat(messages, (as_list(cells.take(tools), tools) or None) if tools else None)
+            return _whole_chat(cells, self._pair(cells, value, *chosen))
+        if column not in _CHATS and not as_chat(value):
+            return Text(as_text(value, repr(column)))
+        if value is None:
+            return Chat([])
+        messages = as_messages(as_list(value, column))
+        # A chat that ends without an answer is the prompt for the answer in another column.
+        lacks_answer = bool(messages) and messages[-1]["role"] != "assistant"
+        answer = cells.first(_ANSWERS)
+        if lacks_answer and answer and self.names is None:
+            messages = _context(messages) + _answers(cells.take(answer), answer, listed=True)
+        return _whole_chat(cells, messages)
 
     def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
         if earlier := as_chat(value):
             return _context(earlier) + _answers(cells.take(answer), answer, listed=True)
-        more = () if self.names is not None else _CONTEXTS + _QUESTIONS * (prompt == "instruction")
-        parts = [as_text(value, repr(prompt)), *(as_text(cells.take(name), repr(name)) for name in more)]
+        more: list[str] = []
+        if self.names is None:
+            more += _CONTEXTS
+            if prompt == "instruction":
+                more += _QUESTIONS
+        parts = [as_text(value, repr(prompt))]
+        parts += [as_text(cells.take(name), repr(name)) for name in more]
         question = {"role": "user", "content": "\n\n".join(filter(None, parts))}
         return [question, *_answers(cells.take(answer), answer, listed=False)]
 
@@ -178,7 +189,7 @@ class _Cells:
         self.taken: list[str] = []
 
     def first(self, names: Iterable[str]) -> str | None:
-        return next((name for name in names if name in self.left), None)
+        return _first_in(names, self.left)
 
     def take(self, name: str) -> Any:
         if name in self.left:
@@ -186,28 +197,58 @@ class _Cells:
         return self.left.pop(name, None)
 
 
+def _first_in(names: Iterable[str], present: Container[str]) -> str | None:
+    return next((name for name in names if name in present), None)
+
+
+def _whole_chat(cells: _Cells, messages: list[Message]) -> Chat:
+    """Add the history, the system message and the tools that a row has in other columns."""
+    history = cells.first(_HISTORIES)
+    if history:
+        start = 0
+        if messages and messages[0]["role"] == "system":
+            start = 1
+        messages[start:start] = _history(cells.take(history), history)
+    system = cells.first(_SYSTEMS)
+    if system and all(message["role"] != "system" for message in messages):
+        messages.insert(0, {"role": "system", "content": as_text(cells.take(system), repr(system))})
+    tools = cells.first(_TOOLS)
+    if not tools:
+        return Chat(messages)
+    return Chat(messages, as_list(cells.take(tools), tools) or None)
+
+
 def _context(messages: list[Message]) -> list[Message]:
     """Exclude the answers within a prompt from the loss."""
-    return [{**message, "weight": 0} if message["role"] == "assistant" else message for message in messages]
+    context = []
+    for message in messages:
+        if message["role"] == "assistant":
+            message = {**message, "weight": 0}
+        context.append(message)
+    return context
 
 
 def _answers(value: Any, column: str, listed: bool) -> list[Message]:
     """Convert the cell of an answer. It may hold messages as JSON only if the prompt is ``listed`` as messages, too."""
-    messages = as_chat(value) if listed or not isinstance(value, str) else None
-    return messages or [{"role": "assistant", "content": as_text(value, repr(column))}]
+    if listed or not isinstance(value, str):
+        messages = as_chat(value)
+        if messages:
+            return messages
+    return [{"role": "assistant", "content": as_text(value, repr(column))}]
 
 
 def _history(value: Any, column: str) -> list[Message]:
-    """Convert earlier turns, which are messages or pairs of a prompt and its answer."""
-    turns = as_list(value, column)
-    if not all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
-        if messages := as_chat(turns):
-            return messages
+    """Convert the earlier part of a chat, which is a list of messages, or of pairs of a prompt and its answer."""
+    entries = as_list(value, column)
+    if all(isinstance(entry, list) and len(entry) == 2 for entry in entries):
+        messages = []
+        for prompt, answer in entries:
+            messages.append({"role": "user", "content": as_text(prompt, repr(column))})
+            messages.append({"role": "assistant", "content": as_text(answer, repr(column))})
+        return messages
+    chat = as_chat(entries)
+    if not chat:
         raise RefusalError(
             f"{column!r} must be a list of messages or of pairs [PROMPT, ANSWER], not {str(value)[:60]!r}"
         )
-    return [
-        {"role": role, "content": as_text(text, repr(column))}
-        for turn in turns
-        for role, text in zip(("user", "assistant"), turn, strict=True)
-    ]
+    return chat

@@ -57,15 +57,12 @@ def advising_encoding() -> Iterator[None]:
 
 
 def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tuple[str, Record]]:
-    kind = files.format_of(file) or "text"
-    if kind == "text" and not columns.reads_documents:
-        kind = "json" if read_text(file, encoding, 100).lstrip().startswith("{") else "table"
-    elif kind == "text" and suffix(file) != ".md":
-        kind = _format_of_text(file, columns, encoding)
+    kind = _format(file, columns, encoding)
     if kind not in ("parquet", "arrow"):
         columns.describe({})
     if kind == "text":
-        yield from ((str(file), piece) for piece in _pieces(lines(file, encoding, longest=_LINE), trims=True))
+        for piece in _pieces(lines(file, encoding, longest=_LINE), trims=True):
+            yield str(file), piece
         return
     if kind in ("parquet", "arrow"):
         rows = _columnar(file, kind, columns)
@@ -81,9 +78,24 @@ def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tup
         if isinstance(record, Text) and len(record.text) > _LINE:
             text = record.text
             parts = (text[start : start + _LINE] for start in range(0, len(text), _LINE))
-            yield from ((f"{file}, {place}", piece) for piece in _pieces(parts, trims=False))
+            for piece in _pieces(parts, trims=False):
+                yield f"{file}, {place}", piece
         elif record is not None:
             yield f"{file}, {place}", record
+
+
+def _format(file: Path, columns: Columns, encoding: str | None) -> str:
+    """Return the format of a file by its name, or for a text file by its content."""
+    kind = files.format_of(file) or "text"
+    if kind != "text":
+        return kind
+    if not columns.reads_documents:
+        if read_text(file, encoding, 100).lstrip().startswith("{"):
+            return "json"
+        return "table"
+    if suffix(file) == ".md":
+        return "text"
+    return _format_of_text(file, columns, encoding)
 
 
 def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
@@ -91,7 +103,9 @@ def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
     head = list(islice(filter(str.strip, lines(file, encoding, longest=_LINE)), _LOOKED_AT))
     short = list(takewhile(lambda line: len(line) < _LINE, head))
     if not short:
-        return "json" if head and head[0].lstrip().startswith('{"') else "text"
+        if head and head[0].lstrip().startswith('{"'):
+            return "json"
+        return "text"
     try:
         row = json.loads(head[0])
     except json.JSONDecodeError:
@@ -127,22 +141,46 @@ def _pieces(parts: Iterable[str], trims: bool) -> Iterator[Text]:
         trims: Leave out blank lines at the start, and spaces at the end.
     """
     piece: list[str] = []
-    size, starts, before = 0, True, ""
+    size = 0
+    starts = True
+    before = ""
     for part in parts:
         if size > _PIECE and part.strip():
             text = "".join(piece)
-            in_line = len(piece[-1]) == _LINE or not text.endswith("\n")
-            word = _WORD_END.match(text, len(text) - _PIECE) if in_line else None
-            cut = word.end() if word else len(text)
-            yield Text(_BLANK_LINES.sub("", text[:cut]) if starts and trims else text[:cut], starts, False, before)
-            piece, size, starts = [text[cut:]], len(text) - cut, False
-            before = text[max(0, cut - _BEFORE) : cut] if in_line else ""
+            ends_within_line = len(piece[-1]) == _LINE or not text.endswith("\n")
+            cut = len(text)
+            if ends_within_line:
+                cut = _last_word_end(text)
+            head = text[:cut]
+            if starts and trims:
+                head = _BLANK_LINES.sub("", head)
+            yield Text(head, starts, ends=False, before=before)
+
+            piece = [text[cut:]]
+            size = len(text) - cut
+            starts = False
+            before = ""
+            if ends_within_line:
+                before = text[max(0, cut - _BEFORE) : cut]
         piece.append(part)
         size += len(part)
+
     rest = "".join(piece)
-    if rest.strip():
-        rest = _BLANK_LINES.sub("", rest) if starts and trims else rest
-        yield Text(rest.rstrip() if trims else rest, starts, True, before)
+    if not rest.strip():
+        return
+    if starts and trims:
+        rest = _BLANK_LINES.sub("", rest)
+    if trims:
+        rest = rest.rstrip()
+    yield Text(rest, starts, ends=True, before=before)
+
+
+def _last_word_end(text: str) -> int:
+    """Return the end of the last word that another follows, or the end of the text if there is none near it."""
+    word = _WORD_END.match(text, len(text) - _PIECE)
+    if word is None:
+        return len(text)
+    return word.end()
 
 
 def _columnar(file: Path, kind: str, columns: Columns) -> Rows:
@@ -170,9 +208,14 @@ def _batches(file: Path, kind: str) -> Iterator[Any]:
     with pyarrow.memory_map(str(file)) as source:
         has_footer = source.read(6) == b"ARROW1"
         source.seek(0)
-        reader = pyarrow.ipc.open_file(source) if has_footer else pyarrow.ipc.open_stream(source)
-        for batch in map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader:
-            yield from (batch.slice(start, _ROWS) for start in range(0, len(batch), _ROWS))
+        if has_footer:
+            reader = pyarrow.ipc.open_file(source)
+            batches = map(reader.get_batch, range(reader.num_record_batches))
+        else:
+            batches = pyarrow.ipc.open_stream(source)
+        for batch in batches:
+            for start in range(0, len(batch), _ROWS):
+                yield batch.slice(start, _ROWS)
 
 
 def _without_filling(value: Any, of_tool: bool = False) -> Any:
@@ -181,13 +224,13 @@ def _without_filling(value: Any, of_tool: bool = False) -> Any:
         return [_without_filling(entry, of_tool) for entry in value]
     if not isinstance(value, dict):
         return value
-    return {
-        key: _without_filling(
-            inner, of_tool or normalized(key) in ("tools", "functions", "tool_calls", "function_call")
-        )
-        for key, inner in value.items()
-        if inner is not None or not of_tool
-    }
+    kept = {}
+    for key, inner in value.items():
+        if of_tool and inner is None:
+            continue
+        is_of_tool = of_tool or normalized(key) in ("tools", "functions", "tool_calls", "function_call")
+        kept[key] = _without_filling(inner, is_of_tool)
+    return kept
 
 
 def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
@@ -204,13 +247,16 @@ def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
             "such as --data.columns '[1,0]'"
         )
     known = [normalized(name) for name in header]
-    if twice := [name for name in columns.wanted(header) if known.count(name) > 1]:
-        raise InputError(f"{file}, line {table.line}: two columns are named {twice[0]!r}")
+    for name in columns.wanted(header):
+        if known.count(name) > 1:
+            raise InputError(f"{file}, line {table.line}: two columns are named {name!r}")
     needed = max(k for k, name in enumerate(header) if name) + 1
     for line, cells in table.rows:
-        if len(cells) < needed or any(cell.strip() for cell in cells[len(header) :]):
+        is_short = len(cells) < needed
+        is_long = any(cell.strip() for cell in cells[len(header) :])
+        if is_short or is_long:
             first = "header" if table.line else "first row"
-            hint = "is the row cut off?" if len(cells) < needed else f"put texts with {table.delimiter!r} in quotes"
+            hint = "is the row cut off?" if is_short else f"put texts with {table.delimiter!r} in quotes"
             raise InputError(f"{file}, line {line}: {len(cells)} fields, the {first} has {needed}; {hint}")
         yield f"line {line}", dict(zip(header, cells, strict=False))
 

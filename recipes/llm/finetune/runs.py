@@ -13,9 +13,8 @@ from lightning_dopt.strategies import ZerothOrderStrategy
 from lightning_dopt.tools import check_float
 
 from ...sites import InputError, gather
-from .data import another_run
 
-Run = dict[str, Any]
+RunIdentity = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""
 
 
@@ -29,7 +28,10 @@ def lora_options(
     """
     options: dict[str, Any] = dict.fromkeys(("lora_alpha", "lora_dropout", "lora_targets"))
     if alpha is not None and check_float(owner, "lora_alpha", alpha, 0.0, open_low=True) != 2 * rank:
-        options["lora_alpha"] = int(alpha) if alpha == int(alpha) else alpha  # some servers read only integers
+        # Some servers read only integers.
+        if alpha == int(alpha):
+            alpha = int(alpha)
+        options["lora_alpha"] = alpha
     if check_float(owner, "lora_dropout", dropout, 0.0, 1.0, open_high=True):
         options["lora_dropout"] = dropout
     if targets is not None:
@@ -62,29 +64,30 @@ def parameter_groups(module: nn.Module, weight_decay: float) -> list[dict[str, A
 def optimizer(
     module: Any,
     lr: float | None,
-    usual: float,
+    default_lr: float,
     weight_decay: float,
     warmup: float,
-    more: Callable[[], float] = lambda: 1.0,
+    lr_factor: Callable[[], float] = lambda: 1.0,
 ) -> dict[str, Any]:
     """Return AdamW, or SGD for a strategy without gradients, with a warm-up and a linear decay.
 
     Args:
         module: Its Trainer has the length.
         lr: The highest learning rate, if the user has set one.
-        usual: Else that of AdamW; SGD takes a hundredth.
+        default_lr: The highest learning rate of AdamW otherwise. SGD takes a hundredth of it.
         weight_decay: Weight decay of matrices.
-        warmup: The share of the steps in which the rate rises.
-        more: Returns a further factor on the rate.
+        warmup: The share of the steps in which the learning rate rises.
+        lr_factor: Returns a further factor on the learning rate.
     """
-    groups, steps = parameter_groups(module, weight_decay), module.trainer.estimated_stepping_batches
+    groups = parameter_groups(module, weight_decay)
+    steps = module.trainer.estimated_stepping_batches
     made: torch.optim.Optimizer
     if isinstance(module.trainer.strategy, ZerothOrderStrategy):
-        made = torch.optim.SGD(groups, lr=lr or usual / 100)
+        made = torch.optim.SGD(groups, lr=lr or default_lr / 100)
     else:
-        made = torch.optim.AdamW(groups, lr=lr or usual)
+        made = torch.optim.AdamW(groups, lr=lr or default_lr)
     # A function, unlike another callable, is not saved: a run that is extended takes the new number of steps.
-    schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: _rise_and_fall(step, steps, warmup) * more())
+    schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: _rise_and_fall(step, steps, warmup) * lr_factor())
     return {"optimizer": made, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
 
@@ -92,35 +95,56 @@ def _rise_and_fall(step: int, steps: float, warmup: float) -> float:
     if not 0 < steps < math.inf:
         return 1.0
     rising = math.ceil(warmup * steps)
-    return (step + 1) / rising if step < rising else max(0.0, steps - step) / max(1, steps - rising)
+    if step < rising:
+        return (step + 1) / rising
+    return max(0.0, steps - step) / max(1, steps - rising)
 
 
-def refuse_unequal_ranks(trainer: Any, run: Run, facts: dict[str, Any]) -> None:
+def refuse_unequal_ranks(trainer: Any, run: RunIdentity, facts: dict[str, Any]) -> None:
     """Refuse ranks that have loaded different models or options. Collective."""
     (first, first_facts), *others = gather(trainer, (run, facts))
     for rank, (other, other_facts) in enumerate(others, 1):
-        if difference := _difference(other, first):
+        difference = _difference(other, first)
+        if difference:
             raise InputError(f"rank {rank} has {difference} as on rank 0: give all ranks the same model and options")
-        if unequal := [name for name in other_facts if other_facts[name] != first_facts[name]]:
-            raise InputError(f"{unequal[0]} differs between rank {rank} and rank 0: give all ranks the same")
+        for name, value in other_facts.items():
+            if value != first_facts[name]:
+                raise InputError(f"{name} differs between rank {rank} and rank 0: give all ranks the same")
 
 
-def refuse_other_checkpoint(trainer: Any, saved: Run | None, now: Run) -> None:
+def refuse_other_checkpoint(trainer: Any, saved: RunIdentity | None, now: RunIdentity) -> None:
     """Refuse the checkpoint of another model, or, to continue training, of other options."""
-    if saved is not None and (trainer is None or trainer.state.fn != "fit"):
+    continues_training = trainer is not None and trainer.state.fn == "fit"
+    if saved is None:
+        difference = "another recipe"
+    elif continues_training:
+        difference = _difference(saved, now)
+    else:
         of_model = {name: saved["options"].get(name) for name in ("lora", "lora_alpha", "lora_targets")}
-        saved = {**saved, "options": now["options"] | of_model}
-    if difference := "another recipe" if saved is None else _difference(saved, now):
-        raise another_run(trainer, difference) if trainer else InputError(f"the checkpoint has {difference}")
+        difference = _difference({**saved, "options": now["options"] | of_model}, now)
+    if not difference:
+        return
+    if trainer is None:
+        raise InputError(f"the checkpoint has {difference}")
+    raise another_run(trainer, difference)
 
 
-def _difference(run: Run, other: Run) -> str:
+def another_run(trainer: Any, difference: str) -> InputError:
+    """Return the error for a checkpoint that this run must not continue."""
+    return InputError(
+        f"{trainer.ckpt_path} is of a run with {difference}: for a new run take another --name or "
+        "--trainer.callbacks.dirpath, or remove this checkpoint"
+    )
+
+
+def _difference(run: RunIdentity, other: RunIdentity) -> str:
     """Say how a run differs from another; folders with equal weights may have different names."""
     for name, expected in other["options"].items():
         value = run["options"].get(name)  # an option that an earlier release lacked was at its default
         if value != expected:
             return f"--model.{name} {value}, not {expected}".replace("None", "at its default")
-    if run["pretrained"] != other["pretrained"]:
-        same_name = run["name"] == other["name"]
-        return f"other weights in {run['name']}" if same_name else f"--model.name {run['name']}, not {other['name']}"
-    return ""
+    if run["pretrained"] == other["pretrained"]:
+        return ""
+    if run["name"] == other["name"]:
+        return f"other weights in {run['name']}"
+    return f"--model.name {run['name']}, not {other['name']}"

@@ -35,7 +35,9 @@ def generate(
     if limit is not None:
         tokens = min(tokens, limit // 2)
         prompts = [prompt[tokens - limit :] for prompt in prompts]
-    longest, end = max(map(len, prompts)), tokenizer.eos_token_id
+    longest = max(map(len, prompts))
+    end = tokenizer.eos_token_id
+    # Prompts are padded on the left, so that all continue at the same position.
     ids = torch.tensor([[end] * (longest - len(prompt)) + prompt for prompt in prompts], device=model.device)
     mask = torch.tensor([[0] * (longest - len(prompt)) + [1] * len(prompt) for prompt in prompts], device=model.device)
     training = model.training
@@ -80,6 +82,7 @@ def _last_message(tokenizer: Any, prompt: list[int]) -> str:
         first, _, later, closing = written.split(STAND_IN)
     except Exception:  # there may be no template, and a template may raise anything
         return whole
+    # The template opens a user's message with the common end of what it writes before the first and before a later one.
     opening = os.path.commonprefix([first[::-1], later[::-1]])[::-1].strip()  # noqa: RUF071 (these are no paths)
     text = str(tokenizer.decode(prompt, clean_up_tokenization_spaces=False)).rstrip()
     if not opening or opening not in text or not text.endswith(closing.strip()):

@@ -16,7 +16,10 @@ from torch import Tensor
 IGNORED = -100
 """The target of a position without a loss."""
 
-_TOKENS, _INDEX, _ABOUT = "tokens.bin", "index.bin", "about.json"
+_TOKENS = "tokens.bin"
+_INDEX = "index.bin"
+"""For each example, four 64-bit integers: its end in the file of tokens, its length, its target and its hash."""
+_ABOUT = "about.json"
 DOCUMENTS = "documents.bin"
 """For each document in the blocks of text, in their order: its hash and its number of tokens, as 64-bit integers."""
 
@@ -51,6 +54,7 @@ def write(folder: Path, examples: Iterable[Example], vocab_size: int, about: Cal
         for file in (tokens, index):
             file.flush()
             os.fsync(file.fileno())
+    # This file comes last, since `is_whole` trusts the sizes in it.
     (folder / _ABOUT).write_text(json.dumps({**about(), "dtype": dtype, "sizes": sizes}), encoding="utf-8")
 
 
@@ -98,14 +102,17 @@ class Examples:
 
     def row(self, index: int) -> tuple[Tensor, Tensor]:
         """Return the tokens of an example, and the mark of each."""
-        content = self._tokens[int(self._ends[index - 1]) if index else 0 : int(self._ends[index])].tobytes()
+        start = int(self._ends[index - 1]) if index else 0
+        content = self._tokens[start : int(self._ends[index])].tobytes()
         ids = np.frombuffer(content, self.about["dtype"], int(self.lengths[index]))
-        marks = list(content[ids.nbytes :]) or [1] * len(ids)
+        marks = list(content[ids.nbytes :])
+        if not marks:  # a block of text, with a loss for each token
+            marks = [1] * len(ids)
         return torch.from_numpy(ids.astype(np.int64)), torch.tensor(marks)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         return shifted(*self.row(index))
 
     def fingerprint(self, indices: Tensor) -> str:
-        """Return a digest of some examples, in their order."""
+        """Return a hash of some examples, in their order."""
         return hashlib.sha256(self.digests[indices].numpy().tobytes()).hexdigest()[:16]

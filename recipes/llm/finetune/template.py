@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from datetime import date
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 from .messages import REASONING_KEYS, Message
 from .written import reasoning_in, without_thought
@@ -38,13 +38,20 @@ _FIXED_DATE = (
 """For templates that write the date. The true one would give a run other examples when it is resumed on the next day."""
 _ID = "call00001"  # Mistral's templates insist on nine characters
 
-Span = tuple[int, int]
+
+class Span(NamedTuple):
+    """A range of characters in a text."""
+
+    start: int
+    end: int
 
 
 def plain_template(tokenizer: Any) -> str:
     """Return :data:`PLAIN_TEMPLATE`, with the start token if the tokenizer begins texts with it."""
     starts = tokenizer.bos_token_id is not None and tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id
-    return "{{ bos_token }}" * starts + PLAIN_TEMPLATE
+    if starts:
+        return "{{ bos_token }}" + PLAIN_TEMPLATE
+    return PLAIN_TEMPLATE
 
 
 @dataclass(frozen=True)
@@ -64,8 +71,14 @@ class _CallStyle:
             function = dict(call["function"])
             if self.as_json:
                 function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
-            calls.append(call | (function if self.flat else {"function": function}))
-        return {**message, "tool_calls": calls, "content": message["content"] or (None if self.no_content else "")}
+            if self.flat:
+                calls.append(call | function)
+            else:
+                calls.append(call | {"function": function})
+        content = message["content"] or ""
+        if self.no_content and not content:
+            return {**message, "tool_calls": calls, "content": None}
+        return {**message, "tool_calls": calls, "content": content}
 
 
 class Template:
@@ -84,7 +97,9 @@ class Template:
 
     def __init__(self, tokenizer: Any, source: str) -> None:
         self.tokenizer = tokenizer
-        self.source = _FIXED_DATE + source if "strftime_now" in source else source
+        if "strftime_now" in source:
+            source = _FIXED_DATE + source
+        self.source = source
         self._marked = _MARKER.sub(_visible_marker, self.source)
         special = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()} - {tokenizer.unk_token}
         special = {token for token in special if token.strip()} | {tokenizer.eos_token}
@@ -107,10 +122,12 @@ class Template:
         parts = re.split(f"[{_OPEN}{_CLOSE}]", self._apply(self._marked, messages, tools, False).replace(GUARD, ""))
         if "".join(parts) != text:  # the template has worked on the marked text
             return []
-        spans, position = [], 0
+        spans = []
+        position = 0
         for k, part in enumerate(parts):
-            if k % 2:
-                spans.append((position, position + len(part)))
+            is_between_markers = k % 2 == 1
+            if is_between_markers:
+                spans.append(Span(position, position + len(part)))
             position += len(part)
         return spans
 
@@ -122,13 +139,16 @@ class Template:
         return text
 
     def _shaped(self, message: Message) -> Message:
+        """Return a message with its reasoning and its tool calls in the form that this template takes."""
         if self._takes_reasoning and message["role"] == "assistant" and "reasoning_content" not in message:
             thought, visible = without_thought(message["content"])
             if thought.lstrip().startswith("<think>"):  # else the template may write an empty reasoning before it
                 message = {**message, "reasoning_content": reasoning_in(thought), "content": visible}
         if "reasoning_content" in message:  # templates differ in its name
             message = message | dict.fromkeys(REASONING_KEYS, message["reasoning_content"])
-        return self._style.of(message) if "tool_calls" in message else message
+        if "tool_calls" in message:
+            return self._style.of(message)
+        return message
 
     # ------------------------------------------------------------------ trial chats
 
@@ -183,14 +203,21 @@ class Template:
         self.ends = [end for end in dict.fromkeys(self.ends) if end not in between] or self.ends[:1]
 
     def _opening(self, following: str) -> str:
-        """Return the token that opens the next turn, which then ends this one; or else the end of a text."""
+        """Return the token that opens the next message, which then ends this one; or else the end of a text."""
         found = self._special.match(following.lstrip())
-        return found[0] if found and found[0] != self.tokenizer.bos_token else str(self.tokenizer.eos_token)
+        if found and found[0] != self.tokenizer.bos_token:
+            return found[0]
+        return str(self.tokenizer.eos_token)
 
     def _last(self, text: str) -> list[str]:
         """Return the special token at the end of a text, unless it belongs to a prompt that the template always adds."""
-        last = [token for token in self._special.findall(text)[-1:] if text.rstrip().endswith(token)]
-        return [token for token in last if not self._trial(prompt=True).rstrip().endswith(token)]
+        tokens = self._special.findall(text)
+        if not tokens:
+            return []
+        last = tokens[-1]
+        if not text.rstrip().endswith(last) or self._trial(prompt=True).rstrip().endswith(last):
+            return []
+        return [last]
 
 
 def _visible_marker(tag: re.Match[str]) -> str:

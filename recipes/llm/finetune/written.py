@@ -1,4 +1,4 @@
-"""Hold what a chat template has written against the messages that it was given."""
+"""Compare the text that a chat template has written with the messages that it was given."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ _THOUGHT = re.compile(r"\s*(?:<think>)?(.*?)</think>\n*", re.DOTALL)
 
 def without_thought(content: str) -> tuple[str, str]:
     """Split a content into its reasoning with the tags around it, which templates write in their own way, and the rest."""
-    thought = _THOUGHT.match(content) if "</think>" in content else None
-    end = thought.end() if thought else 0
-    return content[:end], content[end:]
+    if "</think>" in content:
+        thought = _THOUGHT.match(content)
+        if thought:
+            return content[: thought.end()], content[thought.end() :]
+    return "", content
 
 
 def reasoning_in(thought: str) -> str:
@@ -51,8 +53,9 @@ def lost_from(answer: Message, trained: str) -> str | None:
         if not any(spelling in trained for spelling in spellings):
             return f"leaves out {what}"
     names = [call["function"]["name"] for call in answer.get("tool_calls", ())]
-    if fewer := [name for name in names if trained.count(name) < names.count(name)]:
-        return f"leaves out a tool call {fewer[0]!r}"
+    for name in names:
+        if trained.count(name) < names.count(name):
+            return f"leaves out a tool call {name!r}"
     return None
 
 
@@ -60,7 +63,9 @@ def lacks(text: str, message: Message) -> bool:
     """Check that the text of a chat lacks a message that is only context. It may be trimmed, or quoted as JSON."""
     if any(call["function"]["name"] not in text for call in message.get("tool_calls", ())):
         return True
-    content = without_thought(message["content"])[1] if message["role"] == "assistant" else message["content"]
+    content = message["content"]
+    if message["role"] == "assistant":
+        _, content = without_thought(content)
     if content.strip() in text:
         return False
     words = re.findall(r"\w+", content)

@@ -1,0 +1,94 @@
+"""Turn the options of the data module into files for training and validation, from local paths or from the hub."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ...sites import InputError
+from . import files, hub
+
+Find = Callable[[str, str, bool], dict[str, list[Path]]]
+"""Takes a path, the name of its option, and whether all files are for training. Returns the files of each split."""
+
+
+@dataclass
+class SourceFiles:
+    """The files of each split."""
+
+    train: list[Path]
+    val: list[Path] = field(default_factory=list)
+    left_out: list[Path] = field(default_factory=list)
+    """Files of other splits, such as those for testing."""
+    on_hub: dict[str, str] = field(default_factory=dict)
+    """For ``train`` and ``val``, the name of the split if it is from the hub."""
+
+
+def choose(
+    paths: list[str],
+    val_path: files.Paths | None,
+    config: str | None,
+    split: str | None,
+    val_split: str | None,
+    find: Find,
+) -> SourceFiles:
+    """Find or download the files that these options of :class:`TextData` name.
+
+    Raises:
+        InputError: the options contradict each other, or name nothing to train on.
+    """
+    if val_path is not None and val_split is not None:
+        raise InputError("--data.val_path and --data.val_split both name the validation data: give one")
+    path = ", ".join(paths)
+    name_on_hub = hub.name_in(path)
+    has_hub_options = config is not None or val_split is not None or split not in (None, "all")
+    if name_on_hub:
+        found = _download(name_on_hub, config, split, val_split, with_validation=val_path is None)
+    elif has_hub_options:
+        raise InputError(
+            f"--data.config, --data.split and --data.val_split are for a data set of the hub, and {path} is a local "
+            "path: name its files in --data.path and --data.val_path"
+        )
+    else:
+        found = _find_all(find, paths, "--data.path", whole=split == "all")
+    if val_path is None:
+        return found
+    return _with_validation(found, val_path, find)
+
+
+def _download(
+    name: str, config: str | None, split: str | None, val_split: str | None, with_validation: bool
+) -> SourceFiles:
+    data_set = hub.DataSet(name, config)
+    split, val_split = data_set.choose(split, val_split)
+    if config is not None:
+        name = f"{name} ({config})"
+    found = SourceFiles(data_set.files(split, "--data.split"))
+    found.on_hub["train"] = f"{name}, split {split}"
+    if val_split is not None and with_validation:
+        found.val = data_set.files(val_split, "--data.val_split")
+        found.on_hub["val"] = f"split {val_split}"
+    return found
+
+
+def _find_all(find: Find, paths: list[str], option: str, whole: bool) -> SourceFiles:
+    """Return the files of all paths, each once. With ``whole`` all are under ``train``."""
+    splits: dict[str, list[Path]] = {"train": [], "val": [], "test": []}
+    seen: set[Path] = set()
+    for path in paths:
+        for name, found in find(path, option, whole).items():
+            splits[name] += [file for file in found if file.absolute() not in seen]
+            seen.update(file.absolute() for file in found)
+    return SourceFiles(splits["train"], splits["val"], splits["test"])
+
+
+def _with_validation(found: SourceFiles, val_path: files.Paths, find: Find) -> SourceFiles:
+    """Validate on the files of ``val_path`` only, and do not train on them."""
+    val = _find_all(find, files.as_list(val_path), "--data.val_path", whole=True).train
+    resolved = {file.resolve() for file in val}
+    train = [file for file in found.train if file.resolve() not in resolved]
+    left_out = [file for file in found.left_out + found.val if file.resolve() not in resolved]
+    if not train:
+        raise InputError(f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on")
+    return SourceFiles(train, val, left_out, found.on_hub)
