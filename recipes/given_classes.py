@@ -24,7 +24,7 @@ def _name(value: object, labels: list[str]) -> str:
 
 
 def _boolean(value: bool, labels: list[str]) -> str:
-    """A site may hold only one of the two classes: ``Yes`` then implies ``No``."""
+    """A rank may have only one of the two classes: ``Yes`` then implies ``No``."""
     for pair in _BOOLEANS:
         for label in labels:
             if label.lower() == pair[value]:

@@ -19,7 +19,7 @@ from lightning_dopt.lightning import CombinedLoader, LightningModule, Trainer, r
 from lightning_dopt.strategies import ReplicaStrategy
 from lightning_dopt.tools import check_int
 
-from .sites import can_compare
+from .data_sharing import can_compare
 
 
 class WholeRun(LightningModule):

@@ -7,15 +7,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..sites import InputError
+from ..errors import InputError
 from ..wording import listed
 from .folders import Picture
 
 _FAR = 0.15
-"""The share of its pictures by which a site may differ from the mean of all sites."""
+"""The share of its pictures by which a rank may differ from the mean of all ranks."""
 
 
-class Site(NamedTuple):
+class RankClasses(NamedTuple):
     """The classes in each split of one rank."""
 
     train: list[str]
@@ -27,7 +27,7 @@ class Site(NamedTuple):
     """Its option ``classes``."""
 
     @classmethod
-    def of(cls, splits: Mapping[str, Sequence[Picture]], given: list[str] | None, by_folders: bool) -> Site:
+    def of(cls, splits: Mapping[str, Sequence[Picture]], given: list[str] | None, by_folders: bool) -> RankClasses:
         """Collect the classes of some pictures."""
         train, val, test = (sorted({picture.label for picture in splits[name]}) for name in ("train", "val", "test"))
         inner = set()
@@ -42,27 +42,27 @@ class Site(NamedTuple):
         return {*self.train, *self.val, *self.test}
 
 
-def agree(sites: Sequence[Site], trains: bool) -> tuple[list[str], list[str]]:
+def agree(ranks: Sequence[RankClasses], trains: bool) -> tuple[list[str], list[str]]:
     """Return the classes of all ranks, and doubts about them.
 
     Args:
-        sites: Site of each rank.
+        ranks: The classes of each rank.
         trains: The classes are for training, so each needs pictures for that.
 
     Raises:
         InputError: the classes cannot be what is meant.
     """
-    given = sites[0].given
-    if any(site.given != given for site in sites):
+    given = ranks[0].given
+    if any(own.given != given for own in ranks):
         raise InputError("--data.classes differs between the ranks")
-    everywhere = {label for site in sites for label in site.labels}
-    for rank, site in enumerate(sites):
-        if (set(site.inner) - site.labels) & {*everywhere, "train"}:
+    everywhere = {label for own in ranks for label in own.labels}
+    for rank, own in enumerate(ranks):
+        if (set(own.inner) - own.labels) & {*everywhere, "train"}:
             raise InputError(
-                f"rank {rank}: {min(site.labels)!r} holds the classes, and is none itself: add it to --data.path"
+                f"rank {rank}: {min(own.labels)!r} holds the classes, and is none itself: add it to --data.path"
             )
-    trained = {label for site in sites for label in site.train} if trains else everywhere
-    untrained = sorted({label for site in sites for label in site.val} - trained)
+    trained = {label for own in ranks for label in own.train} if trains else everywhere
+    untrained = sorted({label for own in ranks for label in own.val} - trained)
     tested = sorted(everywhere - trained - {*untrained, *(given or ())})
     doubts = (
         [f"only testing has the class(es) {listed(map(repr, tested))}: the model will not know them"] if tested else []
@@ -70,7 +70,7 @@ def agree(sites: Sequence[Site], trains: bool) -> tuple[list[str], list[str]]:
     if given is not None:
         if unknown := sorted({*trained, *untrained} - set(given)):
             raise InputError(f"--data.classes lacks the folder {unknown[0]!r}")
-        if untrained:  # sites that are no ranks of this Trainer may train them
+        if untrained:  # replicas that are no ranks of this Trainer may train them
             doubts.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
         return given, doubts
     spelled: dict[str, str] = {}
@@ -78,8 +78,8 @@ def agree(sites: Sequence[Site], trains: bool) -> tuple[list[str], list[str]]:
         other = spelled.setdefault(_plain(label), label)
         if other == label:
             continue
-        if not any({other, label} <= site.labels for site in sites):
-            raise InputError(f"sites spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
+        if not any({other, label} <= own.labels for own in ranks):
+            raise InputError(f"ranks spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
         doubts.append(f"{other!r} and {label!r} are two classes; if that is meant, set --data.classes")
     if untrained:
         near = spelled.get(_plain(untrained[0]))
@@ -90,9 +90,13 @@ def agree(sites: Sequence[Site], trains: bool) -> tuple[list[str], list[str]]:
     return sorted(trained), doubts
 
 
-def shares_differ(sites: Sequence[Mapping[str, int]]) -> bool:
-    """Check the pictures of each class at each site: would a site have to replace many to have the shares of all together?"""
-    shares = [{label: count / sum(site.values()) for label, count in site.items()} for site in sites if site]
+def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:
+    """Return whether a rank would have to replace many of its images to have the mean shares of the classes."""
+    shares = []
+    for counts in ranks:
+        if counts:
+            total = sum(counts.values())
+            shares.append({label: count / total for label, count in counts.items()})
     mean: Counter[str] = Counter()
     for own in shares:
         mean.update({label: share / len(shares) for label, share in own.items()})

@@ -22,9 +22,10 @@ from lightning_dopt.export import KEY
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from ..data_sharing import on_every_rank
+from ..errors import InputError
 from ..length import WholeRun
 from ..rates import planned_factor, rate_factor
-from ..sites import InputError, on_every_rank
 from ..wording import listed
 from .pictures import IGNORED, PictureFolder
 from .reading import FULL_BITS
@@ -36,7 +37,7 @@ _FROZEN = "lightning_dopt.frozen_statistics"
 class Finetune(WholeRun):
     """Fine-tunes a timm model on a :class:`PictureFolder` with a linear warm-up and a cosine decay.
 
-    Logs ``train/loss`` and, over all sites, ``val/loss`` and ``val/acc``. The network is built once the classes are known: in
+    Logs ``train/loss`` and, over all ranks, ``val/loss`` and ``val/acc``. The network is built once the classes are known: in
     ``setup``, or from a checkpoint.
 
     Args:
@@ -48,7 +49,7 @@ class Finetune(WholeRun):
         optimizer: ``sgd`` has no momentum; it is for strategies that need that, such as ``zeroth_order`` and ``demo``.
         warmup: Part of all steps in which the learning rate rises.
         freeze_statistics: Let BatchNorm use its pretrained statistics, in place of those of each batch. ``None`` does so if
-            sites hold different classes: the batches of each would have other statistics than the data of all.
+            ranks have different classes: the batches of each would have other statistics than the data of all.
         pretrained: ``False`` starts from random weights.
         model_args: Further arguments of ``timm.create_model``, such as ``{drop_path_rate: 0.1}``.
         seed: Seed of the new weights, which are so equal on all ranks.
@@ -219,7 +220,7 @@ class Finetune(WholeRun):
         return loss
 
     def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
-        """Log loss and accuracy; each picture of each site counts once."""
+        """Log loss and accuracy; each picture of each rank counts once."""
         self._evaluate("val", *batch)
 
     def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:

@@ -1,4 +1,4 @@
-"""The data of ``vision/finetune``: a folder of pictures, the same on all ranks or one for each site."""
+"""The data of ``vision/finetune``: a folder of pictures, the same on all ranks or one for each rank."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from lightning_dopt.files.terminal import printable
 from lightning_dopt.tools import check_float, check_int
 
 from ..continuing import continuing, loader_class
+from ..data_sharing import PAD, Shares, can_compare, gather, has_unseen_replicas, leave_process_group, on_every_rank
+from ..errors import InputError
 from ..given_classes import spelled
 from ..loading import start_method
-from ..sites import PAD, InputError, Shares, can_compare, gather, has_unseen_sites, leave_process_group, on_every_rank
 from ..splits import split_of
 from ..wording import listed
 from . import folders, reading
-from .classes import Site, agree, shares_differ
+from .classes import RankClasses, agree, shares_differ
 from .folders import Folder, Picture
 from .sheet import contact_sheet
 
@@ -45,11 +46,11 @@ _DRAWN = 40
 class PictureFolder(LightningDataModule):
     """Pictures in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, or with their classes in a table, for :class:`Finetune`.
 
-    Ranks with the same pictures divide them; a site with other pictures reads all of its own. The classes are those of all
-    sites together. The model says how pictures are resized and normalized.
+    Ranks with the same pictures divide them; a rank with other pictures reads all of its own. The classes are those of all
+    ranks together. The model says how pictures are resized and normalized.
 
     Args:
-        path: The folder; each site may name its own.
+        path: The folder; each rank may name its own.
         batch_size: Pictures per rank and step.
         val_fraction: Part of each class that is held out for validation, unless there is a folder ``val``.
         classes: Names of all classes, in the order of their labels; ``None`` sorts those of the folders.
@@ -104,11 +105,11 @@ class PictureFolder(LightningDataModule):
         self._given_bits = bits
         self._given_channels = channels
         self.classes: list[str] = []
-        """The classes of all sites, after ``setup``."""
+        """The classes of all ranks, after ``setup``."""
         self.sites_differ = False
-        """Whether sites hold the classes in very different shares, or may do so because they cannot compare them."""
+        """Whether ranks have the classes in very different shares, or may do so because they cannot compare them."""
         self.channels = 3
-        """After ``setup``: 1 if the pictures of all sites are gray, otherwise 3."""
+        """After ``setup``: 1 if the pictures of all ranks are gray, otherwise 3."""
         self.bits = reading.FULL_BITS
         """After ``setup``: the bits of white in pictures with more than 8."""
         self.splits: dict[str, list[Picture]] = {}
@@ -137,17 +138,17 @@ class PictureFolder(LightningDataModule):
         if self._typed_classes is not None:
             labels = sorted({picture.label for pictures in self.splits.values() for picture in pictures})
             self._given = spelled(self._typed_classes, chain.from_iterable(gather(self.trainer, labels)))
-        own = Site.of(self.splits, self._given, by_folders=not folder.tables)
+        own = RankClasses.of(self.splits, self._given, by_folders=not folder.tables)
         options = self._given_channels, self._given_bits
         counts = dict(Counter(picture.label for picture in self.splits["train"]))
         ranks = gather(self.trainer, (tuple(own), folder.gray, folder.bits, options, counts))
-        sites = [Site(*rank[0]) for rank in ranks]
+        classes_of_ranks = [RankClasses(*rank[0]) for rank in ranks]
         if any(rank[3] != ranks[0][3] for rank in ranks):
             raise InputError("--data.channels or --data.bits differs between the ranks")
-        self.classes, doubts = agree(sites, trains=stage == "fit")
+        self.classes, doubts = agree(classes_of_ranks, trains=stage == "fit")
         self._notes = [*_left_out(folder), *folder.doubts, *doubts]
         self.sites_differ = shares_differ([rank[4] for rank in ranks]) or (
-            self._given is not None and has_unseen_sites(self.trainer)
+            self._given is not None and has_unseen_replicas(self.trainer)
         )
         gray = all(rank[1] for rank in ranks) and can_compare(self.trainer)
         self.channels = self._given_channels or (1 if gray else 3)
@@ -229,12 +230,12 @@ class PictureFolder(LightningDataModule):
     def _summary(self, folder: Folder) -> list[str]:
         train, origins = self._shares["train"], self._origins
         source = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
-        sites = f", at {len(train.sites)} sites with pictures of their own" if len(train.sites) > 1 else ""
+        sets = f", in {len(train.readers)} different data sets" if len(train.readers) > 1 else ""
         deep = f"; white is {2**self.bits - 1} ({self.bits} bits)" if folder.bits else ""
         return [
             f"{self.path}: training: {origins['train']}; validation: {origins['val']}; testing: {origins['test']}",
             f"{len(self.classes)} classes, from {source if folder.tables else 'folders'}: {listed(self.classes, 20)}",
-            f"{train.total} pictures for training and {self._shares['val'].total} for validation{sites}{deep}",
+            f"{train.total} pictures for training and {self._shares['val'].total} for validation{sets}{deep}",
         ]
 
     # ------------------------------------------------------------------ loaders
@@ -245,7 +246,7 @@ class PictureFolder(LightningDataModule):
         return self._loader("train", continuing(sampler, self.trainer, self.batch_size))
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
-        """Every picture for validation once, on one rank; no loader if no site has any."""
+        """Every picture for validation once, on one rank; no loader if no rank has any."""
         return self._loader("val", self._shares["val"].validation()) if self._shares["val"].total else []
 
     def test_dataloader(self) -> DataLoader[Any]:
@@ -291,8 +292,8 @@ class PictureFolder(LightningDataModule):
     # ------------------------------------------------------------------ checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Digests of the pictures for training at all sites."""
-        return {"sites": sorted(digest for digest, _ in self._shares["train"].sites)} if self._shares else {}
+        """Return a hash of each distinct data set for training."""
+        return {"sites": sorted(digest for digest, _ in self._shares["train"].readers)} if self._shares else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Say so if a run continues with other pictures."""

@@ -21,7 +21,7 @@ from torch.nn import functional
 import lightning_dopt as dopt
 from lightning_dopt.export import KEY, export_checkpoint
 from lightning_dopt_command import main
-from recipes.sites import InputError
+from recipes.errors import InputError
 from recipes.vision import folders
 from recipes.vision.classes import shares_differ
 from recipes.vision.finetune import Finetune
@@ -192,7 +192,7 @@ def test_what_is_wrong_at_one_site_ends_all_ranks(tmp_path: Path) -> None:
     good = noise(tmp_path / "good", {"cat": 3, "dog": 3})
     cases = {
         "rank 1: --data.path nowhere: no such folder": ("ddp", "nowhere"),
-        "sites spell a class 'Cat' and 'cat'": ("slow_link", noise(tmp_path / "upper", {"Cat": 3, "dog": 3})),
+        "ranks spell a class 'Cat' and 'cat'": ("slow_link", noise(tmp_path / "upper", {"Cat": 3, "dog": 3})),
         "rank 1: 'set' holds the classes": ("slow_link", noise(tmp_path / "deep", {"set/cat": 3, "set/dog": 3})),
         "rank 1 holds other data": ("pipeline", noise(tmp_path / "alike", {"cat": 3, "dog": 3}, seed=1)),
     }

@@ -17,7 +17,7 @@ from lightning_dopt.recipes.llm.finetune.examples import CausalMaker
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Columns, Text
 
-from lightning_dopt.recipes import sites
+from lightning_dopt.recipes import data_sharing
 from tests.recipes.tokenizing import tokenize
 from tests.support.clock import real_time
 from tests.support.tiny_lm import CHATML, TextData, save_chats, tokenizer, tokenizers, transformers
@@ -135,13 +135,13 @@ def test_workers_give_the_examples_notes_and_errors_of_one_process(tmp_path: Pat
 def test_a_rank_waits_for_the_preparation_of_another_beyond_the_timeout(monkeypatch) -> None:
     from datetime import timedelta
 
-    monkeypatch.setattr(sites, "_BEAT", 0.05)
+    monkeypatch.setattr(data_sharing, "_BEAT", 0.05)
 
     def job(rank):
         made = trainer("ddp")
         torch.distributed.barrier()
         torch.distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=1))
-        return sites.on_every_rank(made, lambda: time.sleep(2.5 * rank) or rank)
+        return data_sharing.on_every_rank(made, lambda: time.sleep(2.5 * rank) or rank)
 
     assert on_ranks(job) == [0, 1]
 

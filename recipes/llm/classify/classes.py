@@ -7,7 +7,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-from ...sites import InputError
+from ...errors import InputError
 from ...wording import listed
 
 EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")

@@ -17,8 +17,9 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
+from ...data_sharing import PAD, can_compare, gather
+from ...errors import InputError
 from ...given_classes import spelled
-from ...sites import PAD, InputError, can_compare, gather
 from ...wording import listed
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData

@@ -18,8 +18,9 @@ from lightning_dopt.export import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
+from ...data_sharing import on_every_rank
+from ...errors import InputError
 from ...length import WholeRun
-from ...sites import InputError, on_every_rank
 from ..finetune import runs
 from ..finetune.pretrained import Tokenization
 from ..finetune.runs import another_run

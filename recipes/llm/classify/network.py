@@ -11,7 +11,7 @@ from torch import nn
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_warn
 
-from ...sites import InputError
+from ...errors import InputError
 from ...wording import listed
 from ..finetune import pretrained
 from ..finetune.pretrained import Tokenization

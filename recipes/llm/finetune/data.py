@@ -23,7 +23,8 @@ from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_z
 from lightning_dopt.tools import check_float, check_int
 
 from ...continuing import continuing
-from ...sites import PAD, InputError, Shares, gather, on_every_rank
+from ...data_sharing import PAD, Shares, gather, on_every_rank
+from ...errors import InputError
 from ...wording import listed
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
@@ -396,9 +397,9 @@ class TextData(LightningDataModule):
     def train_dataloader(self) -> DataLoader:
         """Return a loader of full batches, with equally many on all ranks."""
         shares = self._shares
-        longest = max(math.ceil(size / readers) for (_, size), readers in shares.sites.items())
+        longest = shares.largest_share
         if self.private:
-            fewest = min(size // readers for (_, size), readers in shares.sites.items())
+            fewest = shares.smallest_share
             if self.batch_size >= fewest:
                 raise InputError(
                     f"--data.batch_size={self.batch_size}: must be below the {fewest} examples of a rank in a private run"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from lightning_dopt.files import COMPRESSED, is_hidden, read_text, suffix, walk
 
-from ...sites import InputError
+from ...errors import InputError
 from ...splits import names_of_splits, split_of_path
 from ...wording import listed
 from .outputs import without_outputs

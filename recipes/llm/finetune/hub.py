@@ -14,7 +14,7 @@ from typing import Any
 
 from lightning_dopt.files import first_line
 
-from ...sites import InputError
+from ...errors import InputError
 from ...splits import split_of
 from ...wording import listed
 from .files import format_of

@@ -17,9 +17,10 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.runtime.families import family_of
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from ...data_sharing import has_unseen_replicas
+from ...errors import InputError
 from ...length import WholeRun
 from ...rates import planned_factor, rate_factor
-from ...sites import InputError, has_unseen_sites
 from . import pretrained, runs
 from .data import TextData
 from .loss import LeanLoss
@@ -174,7 +175,7 @@ class CausalLM(WholeRun):
 
     def _adopt_format(self) -> None:
         """Give the model the template and the stop tokens that it is trained with, for its samples and its export."""
-        chats = self._data.has_chats or has_unseen_sites(self.trainer)  # others may bring chats later
+        chats = self._data.has_chats or has_unseen_replicas(self.trainer)  # others may bring chats later
         if chats and not self.tokenizer.chat_template:
             self.tokenizer.chat_template = plain_template(self.tokenizer)
         stops = self.tokenization.stops_after_training(chats)

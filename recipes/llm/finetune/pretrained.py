@@ -22,7 +22,7 @@ from lightning_dopt.export import causal_lm
 from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lightning import rank_zero_warn
 
-from ...sites import InputError
+from ...errors import InputError
 from ...wording import listed
 from .chats import ChatTokens
 from .template import plain_template

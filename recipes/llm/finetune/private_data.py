@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from lightning_dopt.lightning import Trainer
 
-from ...sites import InputError, gather
+from ...data_sharing import gather
+from ...errors import InputError
 
 
 class _PublicFacts(NamedTuple):

@@ -12,7 +12,8 @@ from torch import nn
 from lightning_dopt.strategies import ZerothOrderStrategy
 from lightning_dopt.tools import check_float
 
-from ...sites import InputError, gather
+from ...data_sharing import gather
+from ...errors import InputError
 
 RunIdentity = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...sites import InputError
+from ...errors import InputError
 from . import files, hub
 
 Find = Callable[[str, str, bool], dict[str, list[Path]]]
