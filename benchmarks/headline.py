@@ -49,9 +49,9 @@ def measure(options: list[str]) -> Result:
     }
 
 
-def runs(result: Result) -> list[demo.Run]:
+def runs(result: Result) -> list[demo.Training]:
     """Return the runs with slow_link, with DDP and alone."""
-    found = [demo.Run(**fields) for fields in result["runs"]]
+    found = [demo.Training(**fields) for fields in result["runs"]]
     for run in found:  # JSON has made strings of the steps
         run.sent = {int(step): count for step, count in run.sent.items()}
         run.elapsed = {int(step): seconds for step, seconds in run.elapsed.items()}

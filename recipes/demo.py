@@ -29,7 +29,7 @@ SMALL = [
 
 
 @dataclass
-class Run:
+class Training:
     """One training and what came of it."""
 
     name: str
@@ -62,13 +62,13 @@ class Run:
         return self.elapsed[step] + 8 * self.sent.get(step, 0) / (MBIT * 1e6)
 
 
-def train(name: str, extra: list[str], config: str | None = None) -> Run:
+def train(name: str, extra: list[str], config: str | None = None) -> Training:
     """Train ``recipes/llm/NAME.yaml``, or that of ``config``, in a process of its own and read what it logged.
 
     Raises:
         SystemExit: the training failed, with its status.
     """
-    run = Run(name)
+    run = Training(name)
     shutil.rmtree(run.folder, ignore_errors=True)
     command = [sys.executable, "-m", "lightning_dopt.cli", "fit", "-c", f"llm/{config or name}"]
     command += [f"--trainer.logger.init_args.save_dir={OUT}", f"--trainer.logger.init_args.name={name}"]
@@ -97,7 +97,7 @@ def _finish(process: subprocess.Popen[bytes]) -> int:
         raise
 
 
-def _read(run: Run, file: Path) -> None:
+def _read(run: Training, file: Path) -> None:
     with file.open() as stream:
         for row in csv.DictReader(stream):
             done = int(row["step"]) + 1
@@ -114,7 +114,7 @@ def _read(run: Run, file: Path) -> None:
     run.val_loss = run.val[-1][1]
 
 
-def count_bytes(ours: Run, ddp: Run) -> None:
+def count_bytes(ours: Training, ddp: Training) -> None:
     """Total bytes of both runs, and how long they would have taken over a slow link.
 
     Ours are counted where they are sent. DDP does not count: its bytes are those of a broadcast of the model at the start, and
@@ -133,7 +133,7 @@ def count_bytes(ours: Run, ddp: Run) -> None:
         run.slow_link_seconds = run.forecast_seconds(run.steps)
 
 
-def table(ours: Run, ddp: Run, alone: Run | None = None) -> str:
+def table(ours: Training, ddp: Training, alone: Training | None = None) -> str:
     """Return the comparison, with a column for one process if that is given."""
     runs = {"slow_link": ours, "DDP": ddp}
     if alone is not None:
@@ -153,7 +153,7 @@ def table(ours: Run, ddp: Run, alone: Run | None = None) -> str:
     return "\n".join(lines)
 
 
-def sentence(ours: Run, ddp: Run, alone: Run) -> str:
+def sentence(ours: Training, ddp: Training, alone: Training) -> str:
     """Return the result in one sentence, which is also the headline of the README."""
     return (
         f"In {ours.steps} steps of a small GPT, two processes with slow_link reach a validation loss of {ours.val_loss:.2f} "

@@ -65,7 +65,7 @@ class GradientMeasure:
         self.leading: dict[str, Tensor] = {}
         """Squares of the largest singular values of each matrix."""
         self._sketches: dict[str, Tensor] = {}
-        self._sample = Sample([shape.numel() for shape in self.shapes.values()], key(_SEED, step))
+        self._sample = SampledBlocks([shape.numel() for shape in self.shapes.values()], key(_SEED, step))
         self._handles = [self._watch(k, name, p) for k, (name, p) in enumerate(parameters.items())]
 
     def _watch(self, index: int, name: str, parameter: Tensor) -> RemovableHandle:
@@ -122,7 +122,7 @@ class GradientMeasure:
         )
 
 
-class Sample:
+class SampledBlocks:
     """A long vector for codecs that see one: all elements, or random blocks of them in their order.
 
     Args:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from lightning_dopt.cli.parsers import OneLine
-from lightning_dopt.cli.report_page import Run, machines, page, runs
+from lightning_dopt.cli.report_page import LoggedRun, machines, page, runs
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites import places
 from lightning_dopt.sites.credentials import OPTIONS_HELP, parse_options
@@ -90,7 +90,7 @@ class Watcher:
     def page(self) -> str:
         """Return the page, which is the whole report once the run has ended."""
         run = self.run
-        compared: list[Run] = []
+        compared: list[LoggedRun] = []
         try:
             if run.has_ended and isinstance(self.source, overview.sources.Logs):
                 compared = runs(self.source.versions)

@@ -12,7 +12,7 @@ from torch.nn.utils import parametrize
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.method import Factors, Method
-from lightning_dopt.lowrank.ranks import Rank, Site, affordable, given
+from lightning_dopt.lowrank.ranks import Rank, TargetLayer, affordable, given
 from lightning_dopt.lowrank.registry import method as named
 
 
@@ -57,15 +57,15 @@ def convert(
     first, *_ = members.values()
     names = _targets(first, targets, next(iter(members)))
     skipped = int(chosen.first_dense)
-    sites = [
-        Site(f"{path}.{name}", name, k, k - skipped, _linear(block, path, name))
+    layers = [
+        TargetLayer(f"{path}.{name}", name, k, k - skipped, _linear(block, path, name))
         for k, (path, block) in enumerate(members.items())
         for name in names
     ]
-    _check_sites(sites, len(names))
-    low = [site for site in sites if site.place >= 0]
-    ranks = _ranks(model, chosen, sites[: len(sites) - len(low)], low, len(members) - skipped, rank, budget, profile)
-    chosen.install(model, sites, [0] * (len(sites) - len(low)) + ranks)
+    _check_layers(layers, len(names))
+    low = [layer for layer in layers if layer.place >= 0]
+    ranks = _ranks(model, chosen, layers[: len(layers) - len(low)], low, len(members) - skipped, rank, budget, profile)
+    chosen.install(model, layers, [0] * (len(layers) - len(low)) + ranks)
     for k, block in enumerate(chosen.stack(list(members.values()), names)):
         stack[k] = block
     return model
@@ -124,26 +124,26 @@ def _linear(block: nn.Module, path: str, name: str) -> nn.Linear:
     return module
 
 
-def _check_sites(sites: Sequence[Site], per_block: int) -> None:
+def _check_layers(layers: Sequence[TargetLayer], per_block: int) -> None:
     """Refuse layers that share weights, or differ from those of the first block."""
     seen: dict[int, str] = {}
-    for k, site in enumerate(sites):
-        like, weight = sites[k % per_block], site.linear.weight
-        if site.linear.weight.shape != like.linear.weight.shape:
+    for k, layer in enumerate(layers):
+        like, weight = layers[k % per_block], layer.linear.weight
+        if layer.linear.weight.shape != like.linear.weight.shape:
             shapes = f"{tuple(weight.shape)} and {tuple(like.linear.weight.shape)}"
-            raise RefusalError(f"convert: {site.path} and {like.path} have weights of different shapes, {shapes}")
-        if (site.linear.bias is None) != (like.linear.bias is None):
-            raise RefusalError(f"convert: only one of {site.path} and {like.path} has a bias")
+            raise RefusalError(f"convert: {layer.path} and {like.path} have weights of different shapes, {shapes}")
+        if (layer.linear.bias is None) != (like.linear.bias is None):
+            raise RefusalError(f"convert: only one of {layer.path} and {like.path} has a bias")
         if id(weight) in seen:
-            raise RefusalError(f"convert: {site.path} shares its weight with {seen[id(weight)]}")
-        seen[id(weight)] = site.path
+            raise RefusalError(f"convert: {layer.path} shares its weight with {seen[id(weight)]}")
+        seen[id(weight)] = layer.path
 
 
 def _ranks(
     model: nn.Module,
     method: Method,
-    dense: Sequence[Site],
-    low: Sequence[Site],
+    dense: Sequence[TargetLayer],
+    low: Sequence[TargetLayer],
     depth: int,
     rank: Rank,
     budget: int | float | None,
@@ -159,11 +159,11 @@ def _ranks(
     if not low:
         return []
     parameters = sum(p.numel() for p in model.parameters())
-    replaced = sum(p.numel() for site in (*dense, *low) for p in site.linear.parameters())
-    fixed = parameters - replaced + sum(method.cost(site.linear, 0, True) for site in dense)
+    replaced = sum(p.numel() for layer in (*dense, *low) for p in layer.linear.parameters())
+    fixed = parameters - replaced + sum(method.cost(layer.linear, 0, True) for layer in dense)
 
     def total(ranks: Sequence[int]) -> int:
-        costs = (method.cost(site.linear, r, site.block == 0) for site, r in zip(low, ranks, strict=True))
+        costs = (method.cost(layer.linear, r, layer.block == 0) for layer, r in zip(low, ranks, strict=True))
         return fixed + sum(costs)
 
     return affordable(budget, profile, low, depth, parameters, total)

@@ -15,7 +15,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cola_sltrain import SparseLinear
 from lightning_dopt.lowrank.grass import GrassLinear
 from lightning_dopt.lowrank.method import FactoredLinear, Factors, Method
-from lightning_dopt.lowrank.ranks import Site
+from lightning_dopt.lowrank.ranks import TargetLayer
 
 
 class LoRA(Method):
@@ -44,17 +44,17 @@ class LoRA(Method):
         """See :meth:`Method.cost`; the frozen weight counts."""
         return super().cost(linear, rank, first) + linear.weight.numel()
 
-    def install(self, model: nn.Module, sites: Sequence[Site], ranks: Sequence[int]) -> None:
+    def install(self, model: nn.Module, layers: Sequence[TargetLayer], ranks: Sequence[int]) -> None:
         """See :meth:`Method.install`."""
         peft = _peft()
         trained = {id(p) for p in model.parameters() if p.requires_grad}
         config = peft.LoraConfig(
             lora_alpha=self.alpha,
             lora_dropout=self.dropout,
-            target_modules=[site.path for site in sites],
-            rank_pattern={f"^{re.escape(site.path)}$": r for site, r in zip(sites, ranks, strict=True)},
+            target_modules=[layer.path for layer in layers],
+            rank_pattern={f"^{re.escape(layer.path)}$": r for layer, r in zip(layers, ranks, strict=True)},
         )
-        frozen = {id(site.linear.weight) for site in sites}
+        frozen = {id(layer.linear.weight) for layer in layers}
         peft.inject_adapter_in_model(config, model)  # freezes all but the factors
         for p in model.parameters():
             if id(p) in trained and id(p) not in frozen:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_flag
 from lightning_dopt._utils.part import Part
-from lightning_dopt.lowrank.ranks import Site
+from lightning_dopt.lowrank.ranks import TargetLayer
 
 
 class Method(Part):
@@ -38,17 +38,17 @@ class Method(Part):
         weight = linear.weight.numel() if first and self.first_dense else rank * sum(linear.weight.shape)
         return weight + (0 if linear.bias is None else linear.out_features)
 
-    def install(self, model: nn.Module, sites: Sequence[Site], ranks: Sequence[int]) -> None:
-        """Replace every site by the module of :meth:`layer`.
+    def install(self, model: nn.Module, layers: Sequence[TargetLayer], ranks: Sequence[int]) -> None:
+        """Replace every layer by the module of :meth:`layer`.
 
         Args:
             model: The whole model.
-            sites: The layers, block by block.
+            layers: The layers, block by block.
             ranks: Their ranks; ignored for a dense first block.
         """
-        for site, rank in zip(sites, ranks, strict=True):
-            parent, _, child = site.path.rpartition(".")
-            setattr(model.get_submodule(parent), child, self.layer(site.linear, rank, site.name, site.block == 0))
+        for layer, rank in zip(layers, ranks, strict=True):
+            parent, _, child = layer.path.rpartition(".")
+            setattr(model.get_submodule(parent), child, self.layer(layer.linear, rank, layer.name, layer.block == 0))
 
     def stack(self, blocks: Sequence[nn.Module], names: Sequence[str]) -> list[nn.Module]:
         """Return the blocks for the stack, after their layers ``names`` were replaced."""

@@ -14,7 +14,7 @@ Rank = int | float | list[int] | dict[str, int] | dict[str, float] | dict[str, l
 """One rank for all, a fraction of the smaller dimension, one per low-rank block, or any of these by pattern of layer names."""
 
 
-class Site(NamedTuple):
+class TargetLayer(NamedTuple):
     """A layer that gets a rank.
 
     Attributes:
@@ -37,12 +37,12 @@ class Site(NamedTuple):
         return min(self.linear.in_features, self.linear.out_features)
 
 
-def given(rank: Any, sites: Sequence[Site], depth: int) -> list[int]:
-    """Return the rank of each site as specified by the user.
+def given(rank: Any, layers: Sequence[TargetLayer], depth: int) -> list[int]:
+    """Return the rank of each layer as specified by the user.
 
     Args:
         rank: See :data:`Rank`.
-        sites: The layers.
+        layers: The layers.
         depth: Number of low-rank blocks.
 
     Raises:
@@ -50,27 +50,27 @@ def given(rank: Any, sites: Sequence[Site], depth: int) -> list[int]:
             pattern without a matching layer.
     """
     if isinstance(rank, dict):
-        names = {site.name for site in sites}
+        names = {layer.name for layer in layers}
         for pattern in rank:
             if not any(fnmatchcase(name, pattern) for name in names):
                 raise RefusalError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
-    return [_checked(_chosen(rank, site), rank, site, depth) for site in sites]
+    return [_checked(_chosen(rank, layer), rank, layer, depth) for layer in layers]
 
 
-def _chosen(rank: Any, site: Site) -> Any:
+def _chosen(rank: Any, layer: TargetLayer) -> Any:
     if not isinstance(rank, dict):
         return rank
     for pattern, value in rank.items():
-        if fnmatchcase(site.name, pattern):
+        if fnmatchcase(layer.name, pattern):
             return value
-    raise RefusalError(f"convert(rank={rank!r}): has no pattern for {site.name!r}")
+    raise RefusalError(f"convert(rank={rank!r}): has no pattern for {layer.name!r}")
 
 
-def _checked(value: Any, rank: Any, site: Site, depth: int) -> int:
+def _checked(value: Any, rank: Any, layer: TargetLayer, depth: int) -> int:
     if isinstance(value, (list, tuple)):
         if len(value) != depth:
             raise RefusalError(f"convert(rank={rank!r}): needs one rank for each of the {depth} low-rank blocks")
-        value = value[site.place]
+        value = value[layer.place]
     elif (
         isinstance(value, float) and value > 1 and value.is_integer()
     ):  # YAML parsers may turn {a: 64, b: 0.25} into floats
@@ -78,17 +78,17 @@ def _checked(value: Any, rank: Any, site: Site, depth: int) -> int:
     elif isinstance(value, float):
         if not 0 < value <= 1:
             raise RefusalError(f"convert(rank={rank!r}): a fraction of the smaller dimension must be in (0, 1]")
-        value = max(1, round(value * site.full))
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= site.full:
-        shape = f"{site.linear.out_features} x {site.linear.in_features}"
-        raise RefusalError(f"convert(rank={rank!r}): {site.path} is {shape}, its rank must be from 1 to {site.full}")
+        value = max(1, round(value * layer.full))
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= layer.full:
+        shape = f"{layer.linear.out_features} x {layer.linear.in_features}"
+        raise RefusalError(f"convert(rank={rank!r}): {layer.path} is {shape}, its rank must be from 1 to {layer.full}")
     return value
 
 
 def affordable(
     budget: int | float,
     profile: Literal["uniform", "middle"],
-    sites: Sequence[Site],
+    layers: Sequence[TargetLayer],
     depth: int,
     dense: int,
     total: Callable[[Sequence[int]], int],
@@ -100,7 +100,7 @@ def affordable(
     Args:
         budget: Parameters of the whole model, or, below 1, a fraction of ``dense``.
         profile: ``"uniform"``: weight 1 for all; ``"middle"``: increasing linearly from 0.5 at both ends to 1.5 in the middle.
-        sites: The layers.
+        layers: The layers.
         depth: Number of low-rank blocks.
         dense: Parameters of the dense model.
         total: Parameters of the model with the given ranks.
@@ -115,12 +115,12 @@ def affordable(
             f"convert(budget={budget!r}): a fraction must be below 1; use an integer for a number of parameters"
         )
     allowed = budget if isinstance(budget, int) else int(budget * dense)
-    weights = [_weight(profile, site.place, depth) for site in sites]
+    weights = [_weight(profile, layer.place, depth) for layer in layers]
 
     def ranks(r: int) -> list[int]:
-        return [min(site.full, max(1, round(r * w))) for site, w in zip(sites, weights, strict=True)]
+        return [min(layer.full, max(1, round(r * w))) for layer, w in zip(layers, weights, strict=True)]
 
-    low, high = 1, 2 * max(site.full for site in sites)
+    low, high = 1, 2 * max(layer.full for layer in layers)
     if total(ranks(low)) > allowed:
         raise RefusalError(f"convert(budget={budget!r}): even ranks of 1 need {total(ranks(low))} parameters")
     while low < high:

@@ -16,7 +16,7 @@ from lightning_dopt.callbacks.gradient_measures import (
     CODECS,
     FLAT,
     GradientMeasure,
-    Sample,
+    SampledBlocks,
     lasting_difference,
     nbytes,
     negative_cosines,
@@ -93,7 +93,7 @@ def test_errors_are_those_of_the_codecs() -> None:
 
 def test_a_sample_of_a_long_vector_has_its_blocks_in_order() -> None:
     sizes = [5000, 0, 3, 2_000_000, 4096]
-    sample, start = Sample(sizes, seed=3), 0
+    sample, start = SampledBlocks(sizes, seed=3), 0
     for k, size in enumerate(sizes):
         sample.put(k, torch.arange(start, start + size, dtype=torch.float32))
         start += size

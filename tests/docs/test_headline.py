@@ -20,9 +20,9 @@ def test_the_headline_is_not_stale(page):
 
 def test_table_sentence_and_plot_have_the_same_figures(tmp_path, monkeypatch):
     monkeypatch.setattr(demo, "OUT", tmp_path)
-    ours = demo.Run("slow_link", 400, val_loss=1.7, val=[(400, 1.7)], sent={400: 25_000_000}, elapsed={400: 50.0})
-    ddp = demo.Run("ddp", 400, val_loss=1.8, val=[(400, 1.8)], elapsed={400: 45.0})
-    alone = demo.Run("alone", 400, val_loss=2.1, val=[(400, 2.1)], elapsed={400: 40.0})
+    ours = demo.Training("slow_link", 400, val_loss=1.7, val=[(400, 1.7)], sent={400: 25_000_000}, elapsed={400: 50.0})
+    ddp = demo.Training("ddp", 400, val_loss=1.8, val=[(400, 1.8)], elapsed={400: 45.0})
+    alone = demo.Training("alone", 400, val_loss=2.1, val=[(400, 2.1)], elapsed={400: 40.0})
     shape = {"n_layer": 1, "n_embd": 32}
     ours.folder.mkdir()
     (ours.folder / "config.yaml").write_text(yaml.safe_dump({"model": {"init_args": shape}}))

@@ -7,7 +7,7 @@ from html import escape
 from typing import Any
 
 from lightning_dopt.cli.report_page import charts
-from lightning_dopt.cli.report_page.run import Run, Series
+from lightning_dopt.cli.report_page.run import LoggedRun, Series
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import overview
 
@@ -95,7 +95,7 @@ def figures(run: overview.Overview) -> list[Any]:
     return [charts.timeline(title, data, f"{curve} lines", f"{curve} dots") for curve, title in _CURVES.items()]
 
 
-def as_run(run: overview.Overview) -> Run:
+def as_run(run: overview.Overview) -> LoggedRun:
     """Return a hosted run as the report compares it: by the machine that has trained most.
 
     Raises:
@@ -106,7 +106,7 @@ def as_run(run: overview.Overview) -> Run:
         raise RefusalError(f"{run.name}: no machine has reported a loss; give the folder with the logs of one")
     machine = max(machines, key=lambda machine: machine.share or 0.0)
     points = [*machine.val, *machine.train]
-    return Run(
+    return LoggedRun(
         name=run.name,
         strategy=f"Machines that share a store: {', '.join(each.name for each in run.machines)}.",
         train=_losses(machine.train),

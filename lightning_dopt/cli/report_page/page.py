@@ -9,20 +9,20 @@ from typing import Any
 
 from lightning_dopt._utils.units import BYTES, SECONDS, STEPS, Unit, fitting
 from lightning_dopt.cli.report_page import charts, machines, summary
-from lightning_dopt.cli.report_page.run import Run, Series
+from lightning_dopt.cli.report_page.run import LoggedRun, Series
 from lightning_dopt.cli.report_page.style import LIVE_SCRIPT, SCRIPT, STYLE
 from lightning_dopt.comm import Link
 from lightning_dopt_command import overview
 
 
 def page(
-    runs: Sequence[Run], link: Link | None = None, *, glance: overview.Overview | None = None, live: bool = False
+    runs: Sequence[LoggedRun], link: Link | None = None, *, glance: overview.Overview | None = None, live: bool = False
 ) -> str:
     """Write the page.
 
     Args:
         runs: What to compare.
-        link: The link of :attr:`Run.link_seconds`, to be named.
+        link: The link of :attr:`LoggedRun.link_seconds`, to be named.
         glance: The machines of a single run, which come first.
         live: Whether the page asks its server for news of them.
 
@@ -75,7 +75,7 @@ def _glance(run: overview.Overview) -> str:
 <ul id=events>{parts["events"]}</ul>"""
 
 
-def _sections(runs: Sequence[Run], palette: Sequence[str], link: Link | None) -> list[tuple[str, str, list[Any]]]:
+def _sections(runs: Sequence[LoggedRun], palette: Sequence[str], link: Link | None) -> list[tuple[str, str, list[Any]]]:
     """Heading, remark and charts of each section that has something to show."""
     speed = "" if link is None else f"{link.mbit:g} Mbit/s and {link.ms:g} ms" if link.mbit else f"{link.ms:g} ms"
     axes: list[tuple[str, str, tuple[Unit, ...], list[Series]]] = [
@@ -94,7 +94,7 @@ def _sections(runs: Sequence[Run], palette: Sequence[str], link: Link | None) ->
     return [section for section in found if section[2]]
 
 
-def _between_ranks(runs: Sequence[Run], palette: Sequence[str]) -> list[Any]:
+def _between_ranks(runs: Sequence[LoggedRun], palette: Sequence[str]) -> list[Any]:
     """Charts of the distance between replicas and of the waiting and the bytes of each rank, as far as they were logged."""
     distances = {k: [(float(x), y) for x, y in run.distance] for k, run in enumerate(runs) if run.distance}
     waited = {k: run.waited for k, run in enumerate(runs) if run.waited}
@@ -110,7 +110,9 @@ def _between_ranks(runs: Sequence[Run], palette: Sequence[str]) -> list[Any]:
     return made
 
 
-def _losses(runs: Sequence[Run], units: tuple[Unit, ...], along: Sequence[Series], palette: Sequence[str]) -> list[Any]:
+def _losses(
+    runs: Sequence[LoggedRun], units: tuple[Unit, ...], along: Sequence[Series], palette: Sequence[str]
+) -> list[Any]:
     """Charts of both losses, as far as they were logged."""
     made = []
     for title, series in (("validation", [run.val for run in runs]), ("training", [run.train for run in runs])):
@@ -121,7 +123,7 @@ def _losses(runs: Sequence[Run], units: tuple[Unit, ...], along: Sequence[Series
     return made
 
 
-def _legend(runs: Sequence[Run], marks: Sequence[str]) -> str:
+def _legend(runs: Sequence[LoggedRun], marks: Sequence[str]) -> str:
     """Switches that show and hide a run in all charts."""
     if len(runs) == 1:
         return ""
@@ -132,7 +134,7 @@ def _legend(runs: Sequence[Run], marks: Sequence[str]) -> str:
     return f"<div id=legend>{''.join(switches)}</div>"
 
 
-def _traffic(runs: Sequence[Run], marks: Sequence[str]) -> str:
+def _traffic(runs: Sequence[LoggedRun], marks: Sequence[str]) -> str:
     """A matrix of bytes for each run that has logged them."""
     matrices = [
         f"<h3>{mark}{escape(run.name)}</h3>{_matrix(run)}" for run, mark in zip(runs, marks, strict=True) if run.traffic
@@ -141,7 +143,7 @@ def _traffic(runs: Sequence[Run], marks: Sequence[str]) -> str:
     return f"<h2>Traffic per link</h2>{note}{''.join(matrices)}" if matrices else ""
 
 
-def _matrix(run: Run) -> str:
+def _matrix(run: LoggedRun) -> str:
     ranks, most = sorted({rank for link in run.traffic for rank in link}), max(run.traffic.values())
     unit = fitting(BYTES, most)
     rows = []
@@ -156,7 +158,7 @@ def _matrix(run: Run) -> str:
     return f"<div class=wide><table class=matrix><tr><th></th>{head}</tr>{''.join(rows)}</table></div>"
 
 
-def _descriptions(runs: Sequence[Run], marks: Sequence[str]) -> str:
+def _descriptions(runs: Sequence[LoggedRun], marks: Sequence[str]) -> str:
     """The strategy of each run, and what is estimated or missing."""
     parts = []
     for run, mark in zip(runs, marks, strict=True):

@@ -49,7 +49,7 @@ class Series:
 
 
 @dataclass(frozen=True)
-class Run:
+class LoggedRun:
     """What one run has logged, and what follows from it."""
 
     name: str
@@ -86,3 +86,7 @@ class Run:
     def steps(self) -> Series:
         """The steps with a loss, as an axis like the others."""
         return Series.of((step, float(step)) for step in {*self.train.steps, *self.val.steps})
+
+
+Run = LoggedRun
+"""The earlier name. The table of earlier names covers only modules that ``import lightning_dopt`` loads."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lightning_dopt.cli.report_page.logs import TIME, WALL_TIME, Metrics, log_folders, metrics
 from lightning_dopt.cli.report_page.resumed import Log, joined
-from lightning_dopt.cli.report_page.run import Run, Series
+from lightning_dopt.cli.report_page.run import LoggedRun, Series
 from lightning_dopt.cli.report_page.settings import Settings, settings
 from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import all_reduce_bytes
@@ -35,7 +35,7 @@ class Options:
     """World size of runs that do not tell."""
 
 
-def runs(folders: Sequence[Path], options: Options = Options()) -> list[Run]:
+def runs(folders: Sequence[Path], options: Options = Options()) -> list[LoggedRun]:
     """Read all runs in some folders. Those that cannot be read or have no loss are left out with a warning.
 
     Raises:
@@ -107,7 +107,7 @@ def _of_validation(name: str) -> bool | None:
     return None if by_batch or {"test", "merge"} & set(words) else validation
 
 
-def _run(name: str, log: Log, options: Options) -> Run:
+def _run(name: str, log: Log, options: Options) -> LoggedRun:
     logged, told = log.metrics, log.settings
     train_name, val_name = _loss(logged, options.train, False), _loss(logged, options.val, True)
     train, val = logged.get(train_name, Series()), logged.get(val_name, Series())
@@ -126,7 +126,7 @@ def _run(name: str, log: Log, options: Options) -> Run:
             notes.append(
                 "time over the link also has the communication that DDP did here, since it is not logged apart"
             )
-    return Run(
+    return LoggedRun(
         name=name,
         strategy=told.strategy,
         train=train,

@@ -10,7 +10,7 @@ from html import escape
 from math import isfinite
 
 from lightning_dopt._utils.units import BYTES, SECONDS, Unit, fitting, number
-from lightning_dopt.cli.report_page.run import Run, Series
+from lightning_dopt.cli.report_page.run import LoggedRun, Series
 
 _PHASES = re.compile(r"train(ing)?|e?val(id(ation)?)?|dev|loss|epoch|step|[^a-z0-9]")
 """The parts of a metric's name that do not say which loss it is."""
@@ -37,12 +37,12 @@ class Column:
         return {place for place, value in alike.items() if value == least} if len(alike) > 1 else set()
 
 
-def losses(run: Run) -> Series:
+def losses(run: LoggedRun) -> Series:
     """The loss that runs are compared by."""
     return run.val or run.train
 
 
-def unlike(runs: Sequence[Run]) -> frozenset[int]:
+def unlike(runs: Sequence[LoggedRun]) -> frozenset[int]:
     """Find the runs with another loss than the ranked one: that of most runs, a validation loss if two share one."""
     kinds = [(bool(run.val), _PHASES.sub("", run.loss_name.lower())) for run in runs]
     counts = Counter(kinds)
@@ -50,7 +50,7 @@ def unlike(runs: Sequence[Run]) -> frozenset[int]:
     return frozenset(place for place, kind in enumerate(kinds) if kind != ranked)
 
 
-def columns(runs: Sequence[Run]) -> list[Column]:
+def columns(runs: Sequence[LoggedRun]) -> list[Column]:
     """Losses, losses at equal cost, and costs."""
     made = [
         Column("Final loss", [losses(run).last for run in runs], unlike=unlike(runs)),
@@ -70,7 +70,7 @@ def _written(units: tuple[Unit, ...]) -> Callable[[float], str]:
 
 
 def _at_equal_cost(
-    runs: Sequence[Run], costs: Sequence[Series], units: tuple[Unit, ...], what: str, question: str
+    runs: Sequence[LoggedRun], costs: Sequence[Series], units: tuple[Unit, ...], what: str, question: str
 ) -> Column:
     """The best loss of each run until it had cost as much as the cheapest run did in all."""
     others = unlike(runs)
@@ -85,7 +85,7 @@ def _at_equal_cost(
     return Column(f"Best loss within {_written(units)(least)} {what}", reached, question=question, unlike=others)
 
 
-def answers(runs: Sequence[Run], table: Sequence[Column]) -> str:
+def answers(runs: Sequence[LoggedRun], table: Sequence[Column]) -> str:
     """Which run was best, in a sentence for each question."""
     found = []
     for column in table:
@@ -102,11 +102,11 @@ def answers(runs: Sequence[Run], table: Sequence[Column]) -> str:
     return f"<ul>{''.join(found)}</ul>" if found else ""
 
 
-def _kind(run: Run) -> str:
+def _kind(run: LoggedRun) -> str:
     return escape(f"{'validation' if run.val else 'training'} loss {run.loss_name}".strip())
 
 
-def table(runs: Sequence[Run], found: Sequence[Column], marks: Sequence[str]) -> str:
+def table(runs: Sequence[LoggedRun], found: Sequence[Column], marks: Sequence[str]) -> str:
     """The table, with a mark of its colour before the name of each run."""
     head = "".join(f"<th>{escape(column.title)}</th>" for column in found)
     rows = []
@@ -116,7 +116,7 @@ def table(runs: Sequence[Run], found: Sequence[Column], marks: Sequence[str]) ->
     return f"<table class=summary><thead><tr><th>Run</th>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
 
 
-def _cell(column: Column, place: int, run: Run) -> str:
+def _cell(column: Column, place: int, run: LoggedRun) -> str:
     value = column.values[place]
     text = "-" if value is None else column.written(value)
     if column.title == "Sent per rank":
