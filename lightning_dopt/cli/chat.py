@@ -18,7 +18,8 @@ from jsonargparse.typing import NonNegativeFloat, PositiveInt
 from lightning_dopt.cli import responders
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, causal_lm, export_checkpoint
+from lightning_dopt.export import adapters, export_checkpoint
+from lightning_dopt.pretrained import causal_lm
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+(?<!\.ckpt)")
 

@@ -14,9 +14,10 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, causal_lm
+from lightning_dopt.export import adapters
 from lightning_dopt.files import first_line
 from lightning_dopt.files.terminal import printable
+from lightning_dopt.pretrained import causal_lm
 
 NEW = "/new"
 _LABELS_SHOWN = 5

@@ -12,8 +12,9 @@ import torch
 from torch import nn
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import causal_lm
+from lightning_dopt.export.causal_lm import describe
 from lightning_dopt.files import first_line
+from lightning_dopt.pretrained import causal_lm
 
 CONFIG = "adapter_config.json"
 TRAINING = "adapter_training.json"
@@ -85,7 +86,7 @@ def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[
     vars(model).pop("peft_config", None)
     source = tokenizer_source(folder, base)
     files = causal_lm.tokenizer_files(source) + [str(file) for file in folder.glob("*processor_config.json")]
-    about = causal_lm.describe(model, causal_lm.load_tokenizer(source), prefix="", files=files)
+    about = describe(model, causal_lm.load_tokenizer(source), prefix="", files=files)
     about["card"] = {"base": base or base_name(folder), **read_training(folder).get("card", {}), "merged": True}
     return model.state_dict(), about
 

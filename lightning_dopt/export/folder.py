@@ -14,9 +14,10 @@ from torch import nn
 from lightning_dopt.checkpoints import addresses, shard_folders
 from lightning_dopt.checkpoints.rank_files import UNFINISHED
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, card, causal_lm, formats
+from lightning_dopt.export import adapters, card, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.sites.model import may_be_run, read_model
 from lightning_dopt.sites.status import NoRunError
 

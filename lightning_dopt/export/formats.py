@@ -13,8 +13,9 @@ from torch import Tensor
 from lightning_dopt import lowrank
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters
-from lightning_dopt.export.causal_lm import ADAPTER, bars_on_terminals_only, unzip
+from lightning_dopt.export.causal_lm import ADAPTER, unzip
 from lightning_dopt.lowrank.registry import METHODS
+from lightning_dopt.pretrained.causal_lm import bars_on_terminals_only
 
 KEY = "lightning_dopt.export"
 """Entry of a checkpoint that describes its model: ``kind``, ``prefix``, and what the writer of this kind needs."""

@@ -18,10 +18,10 @@ from torch import nn
 from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import causal_lm
 from lightning_dopt.export.formats import KEY
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import LightningModule
+from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies.sharded.folders import read_weights
 from lightning_dopt.strategies.zeroth_order.runtime import updates
 

@@ -14,7 +14,7 @@ from torchmetrics import MeanMetric
 from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from lightning_dopt import export
-from lightning_dopt.export import causal_lm
+from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 

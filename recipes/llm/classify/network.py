@@ -8,8 +8,9 @@ from typing import Any
 
 from torch import nn
 
-from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.pretrained import causal_lm
+from lightning_dopt.pretrained.lora import targeted
 
 from ...errors import InputError
 from ...wording import listed
@@ -109,7 +110,7 @@ def add_adapters(
     layers = {name: layer for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Conv1D)}
     targets = [name for name in layers if f"{name}.weight" not in whole]
     if lora_targets:
-        targets = causal_lm.targeted(targets, lora_targets)
+        targets = targeted(targets, lora_targets)
     transposed = any(isinstance(layers[name], Conv1D) for name in targets)
     config = peft.LoraConfig(
         r=rank,

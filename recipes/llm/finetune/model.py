@@ -11,8 +11,8 @@ from torchmetrics.text import Perplexity
 from typing_extensions import override
 
 from lightning_dopt import export
-from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
+from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.runtime.families import family_of
 from lightning_dopt.tools import check_choice, check_float, check_int

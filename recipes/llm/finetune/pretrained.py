@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.export import causal_lm
 from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.pretrained import causal_lm
 
 from ...errors import InputError
 from ...wording import listed

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.export.causal_lm import stop_tokens
 from lightning_dopt.files.terminal import printable
+from lightning_dopt.pretrained.causal_lm import stop_tokens
 
 from .template import STAND_IN
 
