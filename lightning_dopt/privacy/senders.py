@@ -1,4 +1,4 @@
-"""Who may send in a private run, and which logged values may reach other ranks or steer training."""
+"""The code that may send in a private run, and the logged values that may reach other ranks or steer training."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _ALLOWED = re.compile(
     r"|(lightning_dopt\.)?recipes\.last_checkpoint)(\.|$)"
 )
 """Modules that send the private gradients, what is computed from them, and counts, times and names."""
-_CARRIERS = re.compile(
+_FORWARDERS = re.compile(
     rf"(torch|contextlib|lightning_utilities|{_LIGHTNING}\.(core\.module|utilities\.distributed)"
     rf"|lightning_dopt\.comm\.plain|{re.escape(wrap.__module__)}|{re.escape(__name__)})(\.|$)"
 )
@@ -56,7 +56,8 @@ class Senders:
     """
 
     def __init__(self, trainer: Trainer, is_public: Callable[[str], bool]) -> None:
-        self.trainer, self.is_public = trainer, is_public
+        self.trainer = trainer
+        self.is_public = is_public
         self.has_samples = False
         """Whether a training batch has been loaded."""
         self.private_validation = False
@@ -102,9 +103,10 @@ class Senders:
             return send(*args, **kwargs)
 
     def _of_group(self, send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        sender = _sender() if threading.get_ident() == self._thread and not self._allowed else None
-        if sender is not None:
-            self._check(sender)
+        if threading.get_ident() == self._thread and not self._allowed:
+            sender = _sender()
+            if sender is not None:
+                self._check(sender)
         return send(*args, **kwargs)
 
     def _check(self, sender: FrameType) -> None:
@@ -149,8 +151,11 @@ class Senders:
             ValueError: checkpoints would hold the state of such a metric.
         """
         metrics = {name: m for name, m in self.trainer.lightning_module.named_modules() if isinstance(m, Metric)}
-        before, self._updates = self._updates, {id(m): m.update_count for m in metrics.values()}
-        for name, metric in metrics.items() if trained else ():
+        before = self._updates
+        self._updates = {id(m): m.update_count for m in metrics.values()}
+        if not trained:
+            return
+        for name, metric in metrics.items():
             if metric.update_count > before.get(id(metric), 0) and not self.is_public(name):
                 self._trained_metrics.add(id(metric))
                 if _private.is_persistent(metric):
@@ -188,17 +193,22 @@ class Senders:
 
 
 def _sender() -> FrameType | None:
-    """The frame that has decided to send. Code that has taken the place of a collective, as a profiler does, has not."""
+    """Return the frame that has decided to send. Code that has taken the place of a collective, as a profiler does, has not.
+
+    The guard must read the stack, since neither torch nor Lightning tells a collective who has called it. A flag that allowed code
+    sets around its messages would be weaker. Lightning's own messages could be flagged only around whole loops, and these call the
+    user's hooks, which would then pass as well.
+    """
     frame: FrameType | None = sys._getframe()
     foreign = None
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
-        carries = _CARRIERS.match(module)
-        if not (carries or _LIBRARIES.match(module)):
+        only_forwards = _FORWARDERS.match(module)
+        if not (only_forwards or _LIBRARIES.match(module)):
             foreign = foreign or frame
         elif foreign is not None and not any(map(_COLLECTIVES.match, frame.f_code.co_names)):
             return foreign
-        elif not carries:
+        elif not only_forwards:
             return frame
         else:
             foreign = None

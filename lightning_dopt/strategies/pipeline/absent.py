@@ -26,6 +26,7 @@ _DESCRIBE = frozenset(
 """Calls that need no values."""
 _COPY = frozenset("detach clone contiguous to type type_as cpu cuda half bfloat16 float double".split())  # noqa: SIM905
 _WRITE = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__")
+_NEAREST_CALLERS = 5
 
 
 class Absent(Tensor):
@@ -42,7 +43,8 @@ class Absent(Tensor):
     def __torch_function__(
         cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        kwargs, name = kwargs or {}, getattr(func, "__name__", "")
+        kwargs = kwargs or {}
+        name = getattr(func, "__name__", "")
         first = args[0] if args else next(iter(kwargs.values()))
         with torch._C.DisableTorchFunctionSubclass():
             if name in _DESCRIBE or (name in ("to", "type_as") and not is_absent(first)):
@@ -52,7 +54,7 @@ class Absent(Tensor):
             if isinstance(first, Absent):
                 if name == "__get__":
                     if getattr(func.__self__, "__name__", "") == "grad" and first.requires_grad:
-                        _mind_gradient(first.model_name, sys._getframe(1))
+                        _check_reader_of_gradient(first.model_name, sys._getframe(1))
                     value = func(first)
                     return first._copy(value) if isinstance(value, Tensor) and value is not first.grad else value
                 if name == "__deepcopy__":
@@ -87,12 +89,21 @@ class _AbsentParameter(Absent, nn.Parameter):
     """A parameter without values."""
 
 
-def _mind_gradient(name: str, frame: FrameType | None) -> None:
-    """Object if the code in ``frame`` takes this rank's gradients for all. Optimizers must find none, and skip the parameter."""
+def _check_reader_of_gradient(name: str, frame: FrameType | None) -> None:
+    """Refuse or warn if the code in ``frame`` takes this rank's gradients for those of the whole model.
+
+    An optimizer reads ``grad``, finds ``None`` and rightly skips the parameter. ``clip_grad_norm_`` does exactly the same, and
+    gets a wrong norm. Only the stack tells them apart: that function has no hook, does not go through ``__torch_function__``,
+    and cannot be replaced where a script has imported it by name. The same few frames show a hook of Lightning that reads
+    gradients itself. They never change a result.
+    """
     callers: list[Any] = []
-    while frame is not None and len(callers) < 5:
-        caller = frame.f_code.co_name  # Lightning calls hooks from functions named _call_*
-        callers.append(frame.f_locals.get("hook_name", caller) if caller.startswith("_call_") else caller)
+    while frame is not None and len(callers) < _NEAREST_CALLERS:
+        caller = frame.f_code.co_name
+        # Lightning calls hooks from functions named _call_*. The hook itself may have any name, as a lambda does.
+        if caller.startswith("_call_"):
+            caller = frame.f_locals.get("hook_name", caller)
+        callers.append(caller)
         frame = frame.f_back
     if "clip_grad_norm_" in callers:
         raise RefusalError(

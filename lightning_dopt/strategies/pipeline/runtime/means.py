@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
+from typing_extensions import override
 
 _DIVISIONS = ("div", "divide", "true_divide", "__truediv__")
 _IN_PLACE = ("div_", "__itruediv__", "__idiv__")
@@ -50,9 +51,11 @@ def zero_of(tensor: Tensor) -> Tensor:
 
 class _Means(TorchFunctionMode):
     def __init__(self, scale: Scale, outermost: FrameType) -> None:
-        self._scale, self._outermost = scale, outermost
+        self._scale = scale
+        self._outermost = outermost
         self._repeats: Counter[tuple[Hashable, ...]] = Counter()
 
+    @override
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
@@ -63,12 +66,22 @@ class _Means(TorchFunctionMode):
         if factor == 1.0:
             return func(*args, **kwargs)
         if name in _IN_PLACE:
-            return func(*args, **kwargs).mul_(factor) if factor else args[0].mul_(0.0)
+            if factor:
+                return func(*args, **kwargs).mul_(factor)
+            return args[0].mul_(0.0)
         if factor:
             return func(*args, **kwargs) * factor
-        return args[0] * 0.0 if name in _DIVISIONS else zero_of(args[0])
+        if name in _DIVISIONS:
+            return args[0] * 0.0
+        return zero_of(args[0])
 
     def _site(self) -> Site:
+        """Identify the present mean by the calls that lead to it from the loss.
+
+        The same mean must be recognized in each micro-batch, and torch tells a mode only the function and its arguments. Counting
+        calls would not do: a loss may skip a term for one micro-batch, and all later means would then get wrong denominators.
+        The stack only serves as a key.
+        """
         calls = []
         frame: FrameType | None = sys._getframe(2)
         while frame is not None and frame is not self._outermost:
