@@ -21,6 +21,7 @@ from lightning_dopt.cli.tune import tune
 from lightning_dopt.cli.values import check_words
 from lightning_dopt.cli.watch import watch
 from lightning_dopt.cli.workers import workers_command
+from lightning_dopt.errors import Refusal
 from lightning_dopt_command import LIGHTNING, BadInputError, main, recipe_imports
 
 __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command"]
@@ -37,6 +38,8 @@ _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "tune": tune,
     "watch": watch,
 }
+_LOADS_MODELS_OR_DATA = (audit_method, chat, data, export, tune)
+"""Commands that give the user's files to other libraries, which refuse them with a plain ``ValueError`` or ``TypeError``."""
 
 
 def run(arguments: Sequence[str] | None = None) -> None:
@@ -61,10 +64,17 @@ def run(arguments: Sequence[str] | None = None) -> None:
 
 
 def _answer(command: Callable[[Sequence[str]], str], words: Sequence[str]) -> str:
+    """Return the output of a command, and print its warnings. Bad input becomes one line, and a bug keeps its traceback."""
+    # An ImportError names a missing extra, and an OSError a path or an address that the user has given.
+    bad_input: tuple[type[Exception], ...] = (Refusal, ImportError, OSError)
+    if command in _LOADS_MODELS_OR_DATA:
+        bad_input += (ValueError, TypeError)
     try:
         with warnings.catch_warnings(record=True) as caught:
             text = command(words)
-    except (ValueError, TypeError, ImportError, OSError) as error:
+    except BadInputError:
+        raise
+    except bad_input as error:
         raise BadInputError(one_line(str(error))) from error
     for message in dict.fromkeys(str(warning.message) for warning in caught):
         print(f"warning: {message}", file=sys.stderr)

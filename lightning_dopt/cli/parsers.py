@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.cli.values import Tolerant
+from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import BadInputError
 
 _UNKNOWN = re.compile(r"unrecognized arguments: --([\w.]+)|Option '([\w.]+)' is not accepted")
@@ -54,7 +55,14 @@ class OneLine(Tolerant):
 
     def make(self, given: Any) -> Any:
         """Create the objects that the parsed options describe."""
-        return getattr(self, "instantiate", self.instantiate_classes)(given)  # renamed in jsonargparse 4.49
+        instantiate = getattr(self, "instantiate", self.instantiate_classes)  # renamed in jsonargparse 4.49
+        try:
+            return instantiate(given)
+        except BadInputError:
+            raise
+        except (ValueError, TypeError) as error:
+            # Options may name any class, and its constructor refuses arguments with one of these.
+            raise RefusalError(str(error)) from error
 
 
 def one_line(message: str) -> str:

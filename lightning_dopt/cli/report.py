@@ -25,6 +25,7 @@ def report(arguments: Sequence[str]) -> str:
     try:
         glances = [asyncio.run(_read(overview.sources.Stored(address))) for address in stored]
     except ValueError as error:
+        # Not only refusals lose their traceback here: it could show the invitation, which is a secret.
         raise RefusalError(without_invitation(str(error))) from None
     found = [machines.as_run(glance) for glance in glances]
     if folders:

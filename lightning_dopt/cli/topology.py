@@ -10,6 +10,7 @@ from lightning_dopt._utils.docstrings import plain
 from lightning_dopt.cli.methods import chosen, grouped
 from lightning_dopt.cli.parsers import OneLine, count, one_line
 from lightning_dopt.cli.weights import FORMS, weights
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.limits import SPECTRUM_RANKS
 from lightning_dopt.topology import FromFile, NodeRule, Topology
 from lightning_dopt.topology.registry import classes
@@ -60,7 +61,7 @@ def _weighted(graph: Topology, n: int, spec: str, rule: NodeRule) -> str:
     graph = graph.topology if isinstance(graph, FromFile) else graph
     try:
         return weighted_text(topology.weighted_report(graph, n, weights(graph, n, spec), rule))  # type: ignore[arg-type]
-    except ValueError as error:
+    except RefusalError as error:
         raise BadInputError(f"--lambda={spec}: {one_line(str(error))}") from error
 
 

@@ -23,7 +23,7 @@ from lightning_dopt.cli.opening import Opening
 from lightning_dopt.cli.outcome import Outcome
 from lightning_dopt.cli.parsers import OneLine, one_line
 from lightning_dopt.cli.run_log import RunLog
-from lightning_dopt.errors import Refusal
+from lightning_dopt.errors import Refusal, RefusalError
 from lightning_dopt.lightning import (
     PACKAGE,
     Callback,
@@ -113,9 +113,8 @@ class DoptCLI(LightningCLI):
         missing = None
         if checkpoint and checkpoint not in words and "://" not in checkpoint:
             config.ckpt_path = os.path.expanduser(checkpoint)
-            missing = (
-                None if Path(config.ckpt_path).exists() else BadInputError(f"--ckpt_path={checkpoint}: no such file")
-            )
+            if not Path(config.ckpt_path).exists():
+                missing = BadInputError(f"--ckpt_path={checkpoint}: no such file")
         if missing and config.trainer.num_nodes == 1:
             raise missing
         trackers.require_package(self._tracker)
@@ -124,6 +123,7 @@ class DoptCLI(LightningCLI):
         try:
             super().instantiate_classes()
         except (ValueError, TypeError, ImportError, OSError, RuntimeError, MisconfigurationException) as error:
+            # Only constructors have run. Those of Lightning, torch and timm refuse arguments with all of these classes.
             raise BadInputError(one_line(str(error))) from error
         if missing and not isinstance(self.trainer.strategy, HasStore):  # which also looks on the other nodes
             raise missing
@@ -143,7 +143,16 @@ class DoptCLI(LightningCLI):
     def _given_callbacks(self) -> Iterator[object]:
         config = self.config_init["fit"]
         for given in (config.get("trainer.callbacks"), self.trainer_defaults.get("callbacks"), *vars(config).values()):
-            yield from given if isinstance(given, list) else [given]
+            if isinstance(given, list):
+                yield from given
+            else:
+                yield given
+
+    def before_fit(self) -> None:
+        """Refuse devices or nodes that differ from those of torchrun or SLURM. ``LightningCLI`` calls this before a command."""
+        _check_launcher(self.trainer)
+
+    before_validate = before_test = before_predict = before_fit
 
     def fit(self, **kwargs: Any) -> None:
         """Train, log the time, and end with lines that say how the run has ended."""
@@ -191,6 +200,18 @@ def _check_strategy(strategy: object) -> None:
         raise BadInputError(f"unknown strategy {strategy!r}: did you mean {near!r}?")
     known = f"one of {', '.join(ours)}, a method of `dopt list`, a name of Lightning's (auto, ddp, fsdp, ...)"
     raise BadInputError(f"unknown strategy {strategy!r}: {known}, or a class path with arguments")
+
+
+def _check_launcher(trainer: Trainer) -> None:
+    """Make the check of Lightning's launcher ahead of it. Within a command, its plain ``ValueError`` would look like a bug."""
+    launcher: Any = trainer.strategy.launcher
+    # Launchers that spawn or fork have no environment, and make no such check.
+    if not all(hasattr(launcher, name) for name in ("cluster_environment", "num_processes", "num_nodes")):
+        return
+    try:
+        launcher.cluster_environment.validate_settings(num_devices=launcher.num_processes, num_nodes=launcher.num_nodes)
+    except ValueError as error:
+        raise RefusalError(str(error)) from error
 
 
 def _follow_torchrun(trainer: Namespace) -> None:

@@ -132,6 +132,7 @@ def watch(arguments: Sequence[str]) -> str:
         with _listen(given.port) as port, contextlib.suppress(KeyboardInterrupt):
             asyncio.run(_serve(watcher, port))
     except (ValueError, OSError, BadInputError) as error:
+        # Not only refusals lose their traceback here: it could show the invitation, which is a secret.
         raise BadInputError(places.without_invitation(str(error))) from None
     return ""
 
