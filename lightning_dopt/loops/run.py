@@ -74,6 +74,8 @@ class Run(Steps):
 
     plan: Plan
     """The plan over the slow links."""
+    ledger: Ledger
+    """The bytes that this rank has sent, and the seconds that it has waited."""
     _preset: Mapping[str, Any] = {}
     """The options that the name of the plan sets."""
     finished = False
@@ -171,7 +173,6 @@ class Run(Steps):
             start.share_start(self.loop.module)
         self.world: ProcessGroupWorld = self._make_world()
         self.ledger = Ledger(outside=outside.tally())
-        """The bytes that this rank has sent, and the seconds that it has waited."""
         self.world.ledger = self.ledger
 
     def _make_world(self) -> ProcessGroupWorld:
