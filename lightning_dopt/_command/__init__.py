@@ -111,7 +111,9 @@ def answer(words: Sequence[str]) -> str | None:
         from . import recipes
 
         runs = list(words[1:2]) == ["run"] and list(words[2:]) not in (["-h"], ["--help"])
-        return None if runs else recipes.answer(words[1:])
+        if runs:
+            return None
+        return recipes.answer(words[1:])
     if command in ("status", "stop"):
         from . import sites
 
@@ -120,7 +122,9 @@ def answer(words: Sequence[str]) -> str | None:
         return None
     near = get_close_matches(command or "", COMMANDS, n=1)
     what = "a command is needed" if command is None else f"unknown command {command!r}"
-    raise BadInputError(f"{what}: {f'did you mean {near[0]!r}?' if near else 'one of ' + ', '.join(COMMANDS)}")
+    if near:
+        raise BadInputError(f"{what}: did you mean {near[0]!r}?")
+    raise BadInputError(f"{what}: one of {', '.join(COMMANDS)}")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -154,8 +158,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(text)
         sys.stdout.flush()
     except BadInputError as error:
-        command = f" {words[0]}" if words and words[0] in COMMANDS else ""
-        print(f"dopt{command}: {error}", file=sys.stderr)
+        program = "dopt"
+        if words and words[0] in COMMANDS:
+            program += f" {words[0]}"
+        print(f"{program}: {error}", file=sys.stderr)
         raise SystemExit(2) from None
     except BrokenPipeError:  # the reader has closed the pipe, such as `head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -70,8 +70,9 @@ def answer(words: Sequence[str]) -> str:
     if found := [text for name, text in entries if name.lower() == asked.lower()]:
         return "\n".join(found)
     near = get_close_matches(asked, [*groups, *dict(entries)], n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(groups)}, or --all"
-    raise BadInputError(f"unknown group {asked!r}: {hint}")
+    if near:
+        raise BadInputError(f"unknown group {asked!r}: did you mean {near[0]!r}?")
+    raise BadInputError(f"unknown group {asked!r}: one of {', '.join(groups)}, or --all")
 
 
 def _entries(section: str) -> dict[str, str]:

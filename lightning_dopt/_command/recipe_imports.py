@@ -42,16 +42,21 @@ class _ShortNames(MetaPathFinder):
         top, *parts = name.removeprefix("lightning_dopt.").split(".")
         if top != "recipes":
             return None
-        parts = parts if _file(parts).exists() else ["papers", *parts]
+        if not _file(parts).exists():
+            parts = ["papers", *parts]
         file, present = _file(parts), ".".join(["lightning_dopt.recipes", *parts])
         if not file.exists() or _is_other_code(PathFinder.find_spec(name, path), file):
             return None
         if name == present:
-            is_paper = name.startswith("lightning_dopt.recipes.papers.")
-            return spec_from_file_location(name, file, loader=_Paper(name, str(file))) if is_paper else None
+            if name.startswith("lightning_dopt.recipes.papers."):
+                return spec_from_file_location(name, file, loader=_Paper(name, str(file)))
+            return None
         if name == "recipes" and any(_is_other_code(spec, file) for spec in self._others(name)):
             return None
-        loader, folders = _SameModule(present, str(file)), [str(file.parent)] if file.stem == "__init__" else None
+        loader = _SameModule(present, str(file))
+        folders = None
+        if file.stem == "__init__":
+            folders = [str(file.parent)]
         return spec_from_file_location(name, file, loader=loader, submodule_search_locations=folders)
 
     def _others(self, name: str) -> list[ModuleSpec | None]:
@@ -72,7 +77,9 @@ def _is_other_code(spec: ModuleSpec | None, file: Path) -> bool:
 
 def _file(parts: Sequence[str]) -> Path:
     path = FOLDER.joinpath(*parts)
-    return path / "__init__.py" if (path / "__init__.py").exists() else path.with_suffix(".py")
+    if (path / "__init__.py").exists():
+        return path / "__init__.py"
+    return path.with_suffix(".py")
 
 
 def code_that_runs(module: str) -> CodeType:

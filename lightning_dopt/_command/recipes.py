@@ -123,7 +123,9 @@ def _name(file: Path) -> str:
 
 def _group(name: str) -> str:
     folder = name.partition("/")[0]
-    return folder if folder in _GROUPS else "other"
+    if folder in _GROUPS:
+        return folder
+    return "other"
 
 
 def _overview() -> str:
@@ -149,7 +151,8 @@ def _listing(group: str) -> str:
     parts = []
     for head, summaries in kinds.items():
         chosen = {name: text for name, text in summaries.items() if group in ("--all", name, _group(name))}
-        parts += [head, _listed(chosen)] if chosen else []
+        if chosen:
+            parts += [head, _listed(chosen)]
     if not parts:
         raise BadInputError(f"unknown group {group!r}: {_hint(group, [*_GROUPS, *files(), *comparisons()])}")
     return "\n\n".join(parts)
@@ -166,8 +169,10 @@ def with_files(words: Sequence[str]) -> list[str]:
         option, equals, value = word.partition("=")
         if result[-1:] in (["-c"], ["--config"]):
             result.append(_file(word))
+        elif equals and option in ("-c", "--config"):
+            result.append(f"{option}={_file(value)}")
         else:
-            result.append(f"{option}={_file(value)}" if equals and option in ("-c", "--config") else word)
+            result.append(word)
     return result
 
 
@@ -192,7 +197,9 @@ def _listed(summaries: dict[str, str]) -> str:
 def _hint(name: str, names: Iterable[str]) -> str:
     name = name.removesuffix(".yaml")
     near = [known for known in names if known.endswith(f"/{name}")] or get_close_matches(name, names, n=1)
-    return f"did you mean {' or '.join(map(repr, near))}?" if near else "`dopt recipes` lists the recipes"
+    if near:
+        return f"did you mean {' or '.join(map(repr, near))}?"
+    return "`dopt recipes` lists the recipes"
 
 
 def _summary(file: Path) -> str:

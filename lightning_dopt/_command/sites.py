@@ -1,4 +1,4 @@
-"""The runtime of sites without the import of torch, and with it ``dopt status`` and ``dopt stop``."""
+"""Import modules of ``lightning_dopt.sites`` without torch, and answer ``dopt status`` and ``dopt stop`` with them."""
 
 from __future__ import annotations
 

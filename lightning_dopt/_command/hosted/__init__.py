@@ -23,7 +23,9 @@ def main(name: str, words: Sequence[str]) -> int:
         BadInputError: a bad option, a folder or port in use, or a host that refuses this machine.
     """
     try:
-        return asyncio.run(_host(words) if name == "host" else _join(words))
+        if name == "host":
+            return asyncio.run(_host(words))
+        return asyncio.run(_join(words))
     except (ValueError, OSError) as error:
         raise BadInputError(places.without_invitation(str(error))) from None
 

@@ -63,7 +63,10 @@ class Child:
         """Wait for the first process, and return its exit status as a shell has it."""
         while (code := self._process.poll()) is None:
             await asyncio.sleep(TICK)
-        return code if code >= 0 else 128 - code
+        # A negative code is the signal that has ended the process.
+        if code < 0:
+            return 128 - code
+        return code
 
     async def rest_ends(self, seconds: float) -> bool:
         """Wait for the processes that the first one has left, and return whether they have ended in time."""

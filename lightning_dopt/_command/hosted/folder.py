@@ -101,7 +101,9 @@ class Folder:
 
     def _earlier_name(self) -> str | None:
         machine = places.Machine.read(self.path)
-        return None if machine is None else machine.name
+        if machine is None:
+            return None
+        return machine.name
 
 
 def _new_name() -> str:

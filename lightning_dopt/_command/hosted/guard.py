@@ -13,9 +13,11 @@ def processes(session: int) -> list[int]:
 
     Without Linux's ``/proc`` the list is empty.
     """
+    if not os.path.isdir("/proc"):
+        return []
     found: list[int] = []
     others: dict[int, list[int]] = {}
-    for name in os.listdir("/proc") if os.path.isdir("/proc") else ():
+    for name in os.listdir("/proc"):
         if not name.isdecimal():
             continue
         try:
@@ -29,6 +31,7 @@ def processes(session: int) -> list[int]:
             found.append(int(name))
         else:
             others.setdefault(int(parent), []).append(int(name))
+    # The list grows during the loop, so it also gets the children of children.
     for process in found:
         found += others.pop(process, [])
     return found

@@ -58,12 +58,14 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
     launcher.say("on each other machine, run:")
     command = shlex.join(options.command) or "python train.py"
     print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
-    if options.address is None and (advice := addresses.advice(public.host, public.port)):
-        launcher.say(advice)
+    if options.address is None:
+        advice = addresses.advice(public.host, public.port)
+        if advice:
+            launcher.say(advice)
 
 
 async def _linger(service: server.Host, folder: Folder, launcher: Launcher) -> None:
-    """Go on serving for the machines that have not finished; they need the last rounds."""
+    """Keep serving for the machines that have not finished; they need the last rounds."""
     told = False
     while not launcher.stopped.is_set():
         silences = {name: seconds for name, seconds in service.visitors().items() if name != folder.name}

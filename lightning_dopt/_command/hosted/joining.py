@@ -82,7 +82,8 @@ async def join(place: places.Place, folder: Folder, launcher: Launcher) -> int:
 
 async def _await_host(store: stores.Store, folder: Folder, launcher: Launcher) -> None:
     """Return when the host has let this machine in."""
-    began, due = time.monotonic(), PATIENCE
+    began = time.monotonic()
+    due = PATIENCE
     while (problem := await _problem(store)) is not None:
         waited = time.monotonic() - began
         if waited >= due:

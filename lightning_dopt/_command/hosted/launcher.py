@@ -32,7 +32,9 @@ class Launcher:
     """
 
     def __init__(self, name: str, folder: Folder, options: Options) -> None:
-        self._name, self._folder, self._options = name, folder, options
+        self._name = name
+        self._folder = folder
+        self._options = options
         self._started = time.time()
         self._child: Child | None = None
         self._signal = 0
@@ -76,7 +78,8 @@ class Launcher:
 
     async def train(self, place: places.Place) -> int:
         """Run the command until it ends for good, and return its exit status."""
-        allowed, restarts = self._options.restarts, 0
+        allowed = self._options.restarts
+        restarts = 0
         while not self.stopped.is_set():
             self._folder.joined.unlink(missing_ok=True)
             status = await self._run(self._environment(place))

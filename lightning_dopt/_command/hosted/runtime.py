@@ -1,4 +1,4 @@
-"""The modules of the sites' runtime that both commands use. Under their own names they would import torch."""
+"""The modules of ``lightning_dopt.sites`` that both commands use. Under their own names they would import torch."""
 
 from __future__ import annotations
 

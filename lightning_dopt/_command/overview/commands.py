@@ -19,6 +19,8 @@ else:
     credentials, log, places = map(sites.runtime, ("credentials", "log", "places"))
     status, stopping = map(sites.runtime, ("status", "stopping"))
 
+_ABOUT = {"status": "Show a run and its machines.", "stop": "End a run after its next round."}
+
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
@@ -33,9 +35,10 @@ def command(name: str, words: Sequence[str]) -> str:
         OSError: the store cannot be reached.
     """
     given = _parser(name).parse_args(words)
-    answer = _status if name == "status" else _stop
     try:
-        return asyncio.run(answer(given))
+        if name == "status":
+            return asyncio.run(_status(given))
+        return asyncio.run(_stop(given))
     except OSError as error:
         if places.own_copy(given.url) is None:
             raise
@@ -43,8 +46,7 @@ def command(name: str, words: Sequence[str]) -> str:
 
 
 def _parser(name: str) -> _Parser:
-    about = "Show a run and its machines." if name == "status" else "End a run after its next round."
-    parser = _Parser(prog=f"dopt {name}", description=f"{about} A sealed run needs {log.SECRET}.")
+    parser = _Parser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
     if name == "status":
         parser.add_argument("url", metavar="RUN", help=sources.RUN_HELP)
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")

@@ -101,10 +101,12 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
     whole = {machine: Work.whole(each) for machine, each in starts.items()}
     if training:
         leading = max(training, key=lambda start: start[-1].step)
+        seconds_left = _seconds_left(leading)
         work = {machine: Work.recent(each[-1]) for machine, each in starts.items()}
         presence = {machine: float(state == TRAINING) for machine, state in states.items()}
     else:
         leading = starts[ordered[-1].machine][-1]
+        seconds_left = None
         work = whole
         seconds = _training_seconds(start[-1] for each in starts.values() for start in each)
         presence = {machine: min(1.0, each.seconds / (seconds or 1.0)) for machine, each in whole.items()}
@@ -116,7 +118,9 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
     total = sum(counted.values())
     machines = []
     for machine, each in starts.items():
-        share = counted[machine] / total if total else None
+        share = None
+        if total:
+            share = counted[machine] / total
         machines.append(_machine(each, work[machine], share, began, now))
     events = [event for each in starts.values() for event in _events(each, began, now)]
     head = leading[-1]
@@ -126,7 +130,7 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         step=head.step,
         last_step=head.last_step,
         seconds=ordered[-1].time - began,
-        seconds_left=_seconds_left(leading) if training else None,
+        seconds_left=seconds_left,
         sync_every=head.sync_every,
         bits=head.bits,
         sent_bytes=_sum(machine.sent_bytes for machine in machines),
@@ -149,7 +153,9 @@ def _by_machine(readings: Iterable[Reading]) -> dict[str, list[list[Reading]]]:
 
 
 def _state(last: Reading, now: float) -> str:
-    return SILENT if last.is_overdue(now) else last.state
+    if last.is_overdue(now):
+        return SILENT
+    return last.state
 
 
 def _machine(starts: Starts, work: Work, share: float | None, began: float, now: float) -> Machine:
@@ -202,13 +208,16 @@ def _events(starts: Starts, began: float, now: float) -> Iterator[Event]:
         for before, reading in pairwise([Reading("", ""), *start]):
             if reading.state != before.state:
                 yield event(reading, _EVENTS.get(reading.state, reading.state))
-        if start[-1].is_overdue(now if start is starts[-1] else math.inf):
+        # A process that a later one has replaced will never report again.
+        until = now if start is starts[-1] else math.inf
+        if start[-1].is_overdue(until):
             yield event(start[-1], "went silent")
 
 
 def _training_seconds(lasts: Iterable[Reading]) -> float:
     """Return the time in which at least one of the processes with these last readings has trained."""
-    total, covered = 0.0, -math.inf
+    total = 0.0
+    covered = -math.inf
     for first, end in sorted((last.time - last.seconds, last.time) for last in lasts):
         total += max(0.0, end - max(first, covered))
         covered = max(covered, end)
@@ -216,7 +225,8 @@ def _training_seconds(lasts: Iterable[Reading]) -> float:
 
 
 def _seconds_left(start: Sequence[Reading]) -> float | None:
-    first, last = window_start(start), start[-1]
+    first = window_start(start)
+    last = start[-1]
     if last.last_step is None or last.step <= first.step:
         return None
     return max(0, last.last_step - last.step) * (last.time - first.time) / (last.step - first.step)
@@ -224,4 +234,6 @@ def _seconds_left(start: Sequence[Reading]) -> float | None:
 
 def _sum(counts: Iterable[int | None]) -> int | None:
     known = [count for count in counts if count is not None]
-    return sum(known) if known else None
+    if not known:
+        return None
+    return sum(known)

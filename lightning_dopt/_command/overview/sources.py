@@ -75,7 +75,8 @@ class Stored:
     """A hosted run, or one at a bucket. Each reading is downloaded once."""
 
     def __init__(self, address: str, options: Mapping[str, Any] | None = None) -> None:
-        self._address, self._options = address, options
+        self._address = address
+        self._options = options
         self.name = address if os.path.isdir(address) else places.locate(address).url
         """Never the invitation."""
         self._connection: tuple[client.Client, dict[str, Any]] | None = None
@@ -119,7 +120,8 @@ class Stored:
         """Release the connections."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            await connection[0].store.close()
+            reader, _ = connection
+            await reader.store.close()
 
 
 def is_stored(address: str) -> bool:

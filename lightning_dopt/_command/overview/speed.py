@@ -37,7 +37,8 @@ class Work:
     @classmethod
     def recent(cls, start: Sequence[Reading]) -> Work:
         """Return the work of a process in its last :data:`WINDOW`."""
-        first, last = window_start(start), start[-1]
+        first = window_start(start)
+        last = start[-1]
         waited = last.waited
         if waited is not None:
             waited -= first.waited or 0.0
@@ -73,9 +74,14 @@ def compare(work: Mapping[str, Work], presence: Mapping[str, float], in_lockstep
         in_lockstep: Whether all machines take each step, so that the fast ones wait for the slowest.
     """
     rates = {name: each.rate for name, each in work.items() if each.rate is not None}
-    waiting = {name: share for name in rates if (share := work[name].waiting) is not None and share < 1}
-    if len(rates) < 2 or waiting.keys() != rates.keys():
+    if len(rates) < 2:
         return None, ""
+    waiting = {}
+    for name in rates:
+        share = work[name].waiting
+        if share is None or share >= 1:
+            return None, ""
+        waiting[name] = share
     alone = {name: rate / (1 - waiting[name]) for name, rate in rates.items()}
     fastest = max(alone, key=alone.__getitem__)
     best = alone[fastest]

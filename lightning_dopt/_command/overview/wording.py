@@ -110,18 +110,23 @@ def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
 
 def _first_and_last(points: Sequence[Point]) -> str:
     ordered = sorted(points, key=lambda point: (point.step, point.seconds))
-    first, last = ordered[0], ordered[-1]
+    first = ordered[0]
+    last = ordered[-1]
     if first.step == last.step:
         return _loss(last)
     return f"{_loss(first)} -> {_loss(last)}"
 
 
 def _loss(point: Point) -> str:
-    return "not finite" if point.loss is None else f"{point.loss:.4g}"
+    if point.loss is None:
+        return "not finite"
+    return f"{point.loss:.4g}"
 
 
 def _counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
 
 
 def _bytes(count: float) -> str:
@@ -129,4 +134,6 @@ def _bytes(count: float) -> str:
 
 
 def _known(value: float | None, written: Callable[[float], str]) -> str:
-    return "-" if value is None else written(value)
+    if value is None:
+        return "-"
+    return written(value)

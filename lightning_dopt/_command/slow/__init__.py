@@ -36,7 +36,9 @@ def missing(ms: float = 0.0) -> str | None:
     """Return what this machine lacks for links with this delay, or ``None`` if ``dopt slow`` works here."""
     trial = [*COMMAND, "--mbit", "20", "--ms", str(ms), "--", "true"]
     done = subprocess.run(trial, capture_output=True, text=True, check=False)
-    return done.stderr.strip() if done.returncode else None
+    if done.returncode:
+        return done.stderr.strip()
+    return None
 
 
 def _run(options: Options, signals: list[int]) -> int:

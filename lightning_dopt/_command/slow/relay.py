@@ -72,7 +72,9 @@ class _Downlink:
     def add(self, packet: bytes, arrival: float) -> None:
         begin = max(arrival, self.busy_until)
         if begin - arrival <= self.queue:
-            self.busy_until = begin + (_wire_bytes(packet) / self.rate if self.rate else 0.0)
+            self.busy_until = begin
+            if self.rate:
+                self.busy_until += _wire_bytes(packet) / self.rate
             self.packets.append((self.busy_until, packet))
 
     def deliver(self, now: float) -> None:

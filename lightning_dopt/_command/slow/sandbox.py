@@ -54,7 +54,9 @@ def run(job: Callable[[list[int]], int]) -> int:
 def exit_status(waited: int) -> int:
     """Convert a result of ``waitpid`` to an exit status as a shell has it."""
     code = os.waitstatus_to_exitcode(waited)
-    return code if code >= 0 else 128 - code
+    if code < 0:
+        return 128 - code
+    return code
 
 
 _RIGHTS = "run as root, or allow unprivileged user namespaces; a Docker container needs --privileged"
@@ -62,15 +64,18 @@ _RIGHTS = "run as root, or allow unprivileged user namespaces; a Docker containe
 
 def _signals() -> list[signal.Signals]:
     """The signals that are passed on; under ``nohup`` a hang-up is not."""
-    nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    return [signal.SIGINT, signal.SIGTERM] + ([] if nohup else [signal.SIGHUP])
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        return [signal.SIGINT, signal.SIGTERM]
+    return [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
 
 
 def _unshare() -> None:
     user, group = os.geteuid(), os.getegid()
     flags = kernel.NEW_NETWORK | kernel.NEW_MOUNTS | kernel.NEW_PROCESSES
+    if user:
+        flags |= kernel.NEW_USERS
     try:
-        kernel.unshare(flags | (kernel.NEW_USERS if user else 0))
+        kernel.unshare(flags)
         if user:
             for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
                 Path("/proc/self", name).write_text(text)
