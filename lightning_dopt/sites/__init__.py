@@ -1,8 +1,65 @@
-"""Sites that share only a bucket or a folder: the stores, the log of rounds, and the protocol of one site.
+"""The protocol of separate jobs that train one model and share only a store: a bucket, a folder, or the port of ``dopt host``.
 
-The protocol is written as coroutines. They run on a real store in a background thread (``background``), or on a virtual clock
-(``virtual``). ``dopt status`` loads ``credentials``, ``stores``, ``client``, ``log``, ``stopping`` and ``status`` without the
-rest of the package, and so without torch: they import each other by relative names.
+Terms
+-----
+
+* A **site** is one job: ranks with fast links between them, which act as one replica. Messages for users call it a machine.
+* The **anchors** are the shared model. Each site has a copy of them, and trains its **live** weights away from it.
+* A **fragment** is a part of the model that is sent in one round. It is stored in **pieces**.
+  A **period** is the number of steps in which all fragments are sent once.
+* An **offer** is a small object in which a site announces its change, with its samples and the record that it started from.
+* The **record** of a round lists the offers that count, and their weights. The site that writes it is the **closer**.
+  The last record that a site has applied is its **head**.
+* A **snapshot** holds the anchors and the state of the outer optimizer after one record.
+* Weights are **written** if the user's code has overwritten them. They are sent as they are, and not as a change.
+
+One round
+---------
+
+When a fragment is due, each site takes these steps. It can train on between the first and the last.
+
+1. Copy the live weights of the fragment (``rounds.StoreRounds._send``).
+2. Encode their change, upload its pieces, and then upload the offer (``sender.Sender.round``).
+3. Wait for the record, or propose it (``closer.Closer.record``). The store lets only one site create it.
+4. Download the pieces that it counts, or their means, and combine them (``results.Result.collect``).
+5. Take the outer step, and merge the new anchors into the live weights (``rounds.StoreRounds._apply``).
+
+Equal records give all sites equal anchors. No object is ever changed, and only speed depends on clocks and heartbeats.
+
+A round may close when all expected sites have offered, a **grace** period after a quorum has, or else a round later.
+Sites try to close it in an order that changes with the step. Each gives the one before it a **head start**, which is all that a
+dead closer costs. A late offer can count in the next round of its fragment, with half the weight.
+
+With the default plan, rounds are **fitted**: the model has four fragments, and each record sets the step and the bits of the
+next round to fit the link. A slow site then offers **ahead**, for all rounds that pass during its next step.
+
+A site joins from the newest snapshot, and replays the records after it. A site that cannot reach the store takes rounds
+**alone**, and a later record averages its model with the run's.
+
+Modules
+-------
+
+Start with ``site``, which a training loop calls, and then read ``rounds``. ``log`` lists the keys of all objects.
+
+==================  ===========================================================================================
+a site              ``site``, ``options``, ``member`` (its identity), ``steps``, ``live``
+joining             ``joining`` (checks, and a number), ``start`` (the first model)
+a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``
+rules of a closer   ``closing`` (when, and with which weights), ``proposal``, ``fitting``; none communicates
+tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
+speed               ``pace``, ``heartbeats``, ``forecast``
+snapshots           ``snapshots``, ``snapshot_writer``, ``own_copy`` (on the machine's disk)
+a silent store      ``patience``, ``outages``, ``alone``, ``reunion``
+stores              ``log``, ``client`` (retries and seals), ``stores``, ``credentials``, ``places``, ``host/``
+commands            ``status``, ``stopping``, ``model`` and ``stored_plan`` (for ``dopt export``)
+event loop          ``background``, ``tasks``
+==================  ===========================================================================================
+
+The protocol is written as coroutines, which run in a background thread, or on a virtual clock in tests. It knows no Lightning;
+:mod:`lightning_dopt.strategies.sites` connects it with a training loop.
+
+``dopt host``, ``join``, ``status`` and ``stop`` load the row "stores", ``status`` and ``stopping`` under another package name,
+to start without torch. These modules must import each other by relative names, and nothing from ``lightning_dopt``.
 """
 
 __all__: list[str] = []

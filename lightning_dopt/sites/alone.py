@@ -12,7 +12,8 @@ from lightning_dopt.sync.ladder import LONGEST_FOR_DEVICE
 
 from . import fitting
 from .anchors import Anchor
-from .layout import Fragment, Layout, Round
+from .fragments import Fragment
+from .layout import Layout, Round
 from .log import Record
 
 
@@ -39,12 +40,14 @@ class Alone:
     """
 
     def __init__(self, layout: Layout, anchors: Mapping[Fragment, Anchor], apart: Apart, step: int) -> None:
-        self.layout, self.anchors, self.apart = layout, anchors, apart
+        self.layout = layout
+        self.anchors = anchors
+        self.apart = apart
         self.step = step
         """The step of the last round."""
         self.stepping = asyncio.Lock()
         """Held while the anchors change, and while they are copied."""
-        self.unheard = 0.0
+        self.samples_cut_off = 0.0
         """The samples of the rounds in which the store was silent."""
         self._setting = fitting.first_setting(step)
         self.round = self._next_round()
@@ -54,34 +57,36 @@ class Alone:
             return self.layout.round_of(self._setting)
         return self.layout.round_at(self.layout.after(self.step))
 
-    def keep_turn(self, turn: int) -> None:
-        """Keep the run's turn as far as the device needs it. No link asks for longer ones now."""
-        self._setting = replace(self._setting, turn=min(turn, LONGEST_FOR_DEVICE))
+    def keep_interval(self, steps: int) -> None:
+        """Keep the run's steps between two rounds as far as the device needs them. No link asks for more now."""
+        self._setting = replace(self._setting, turn=min(steps, LONGEST_FOR_DEVICE))
         self.round = self._next_round()
 
-    async def take(self, fragment: Fragment, live: Tensor, step: int, written: bool) -> bool:
+    async def outer_step(self, fragment: Fragment, live: Tensor, step: int, written: bool) -> bool:
         """Move the anchor of a fragment by the change of its live values. Return ``False`` if they are not finite."""
         anchor = self.anchors[fragment]
         if not anchor.is_finite(live, written):
             return False
+        is_tail = step < self.round.step
         async with self.stepping:
-            await asyncio.to_thread(anchor.step_alone, live, self.round, step < self.round.step, written)
+            await asyncio.to_thread(anchor.step_alone, live, self.round, is_tail, written)
         return True
 
     def advance(self, samples: float, step: int, silent: bool) -> None:
-        """End a round, whose fragments had changed by ``samples``."""
+        """Count the ``samples`` of the round that was taken, and move on to the next one."""
         samples /= self.layout.rounds_per_period  # each fragment counts them again
         self.apart.samples += samples
         if silent:
-            self.unheard += samples
+            self.samples_cut_off += samples
         self.step = self.round.step
         if self.layout.fitted:
             self._setting = fitting.following(self._setting, self.layout.slots)
         self.round = self._next_round()
+        # The last rounds are due after the step at which training has ended.
         self.step = min(self.step, step)
 
-    def settle(self, record: Record, site: str) -> None:
-        """Read a record of the run. What it has taken over from this site, both models have seen from now on."""
+    def on_applied(self, record: Record, site: str) -> None:
+        """Count the samples that a record has taken over from this site as seen by both models."""
         if record.returned == site:
             brought = record.on_time[site].samples_alone
             self.apart.samples -= brought

@@ -1,4 +1,4 @@
-"""The arithmetic of a site, in the memory of the host: anchors, outer optimizers, error feedback, messages."""
+"""The arithmetic of a site, in CPU memory: anchors, outer optimizers, error feedback, messages."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from typing import IO, Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.plan import Sync
 
 from . import pretrained, trees
 from .client import DamagedError
-from .layout import Fragment, Piece, Round
+from .fragments import Fragment, Piece
+from .layout import Round
 from .log import Offer
 from .pretrained import Lookup
 
@@ -28,7 +30,7 @@ FINGERPRINT = 256
 QUARTER_FINGERPRINT = 32
 """The same if the rounds fit the link. They are frequent, and their records stay for ever."""
 TOLERANCE = 1e-4
-"""Relative distance of fingerprints above which a site reloads. Unlike hardware differs by about 1e-7."""
+"""Relative distance of fingerprints above which a site reloads. Different hardware causes about 1e-7."""
 IN_MEMORY = 1 << 24
 """Bytes up to which nothing passes through a temporary file."""
 
@@ -43,18 +45,20 @@ class Anchor:
     """
 
     def __init__(self, fragment: Fragment, values: Tensor, sends: bool = True) -> None:
-        self.fragment, self.values = fragment, values
+        self.fragment = fragment
+        self.values = values
         self._views = [field.of(values) for field in fragment.fields]
         self._reset_optimizer()
-        self._memory = as_compressor(fragment.sync.codec)[1] if sends else None
-        self.residuals = self._memory.state(values) if self._memory is not None else {}
-        wanted = FINGERPRINT if fragment.slot is None else QUARTER_FINGERPRINT
-        count = 0 if fragment.buffers else min(wanted, fragment.numel)
+        self.residuals: dict[str, Tensor] = {}
+        _, memory = as_compressor(fragment.sync.codec)
+        if sends and memory is not None:
+            self.residuals = memory.state(values)
+        count = _fingerprint_length(fragment)
         generator = torch.Generator().manual_seed(0)  # all sites compare the same places
         self._places = torch.randint(max(fragment.numel, 1), (count,), generator=generator, device="cpu")
 
     def copy(self) -> Anchor:
-        """Return a copy with the state of the outer optimizer, for a site that goes on alone."""
+        """Return a copy with the state of the outer optimizer, for a site that continues alone."""
         other = Anchor(self.fragment, self.values.clone(), sends=False)
         if self.optimizer is not None and other.optimizer is not None:
             other.optimizer.load_state_dict(copy.deepcopy(self.optimizer.state_dict()))
@@ -62,7 +66,9 @@ class Anchor:
 
     def _reset_optimizer(self) -> None:
         outer = self.fragment.sync.outer
-        self._optimizer = outer.build(self._views) if outer is not None else None
+        self._optimizer: torch.optim.Optimizer | None = None
+        if outer is not None:
+            self._optimizer = outer.build(self._views)
         self._offloaded: IO[bytes] | None = None
 
     @property
@@ -92,10 +98,13 @@ class Anchor:
         A late change of running statistics would be added to statistics that have moved as far already. Buffers are sent
         without infinities that they have always had, as in masks.
         """
-        own, anchor = live[piece.start : piece.stop], self.values[piece.start : piece.stop]
+        own = live[piece.start : piece.stop]
+        anchor = self.values[piece.start : piece.stop]
         if self.fragment.buffers:
             return own.where(anchor.isfinite(), 0.0)
-        return own if written else anchor - own
+        if written:
+            return own
+        return anchor - own
 
     def is_finite(self, live: Tensor, written: bool) -> bool:
         """Return whether all that would be sent is finite."""
@@ -103,21 +112,29 @@ class Anchor:
 
     def encode(self, live: Tensor, offer: Offer, due: Round, site: int) -> tuple[dict[int, Tensor], float]:
         """Return the messages of an offer by piece, and the squared norm of what they decode to. Updates error feedback."""
-        messages, square = {}, 0.0
+        messages = {}
+        square = 0.0
         sync = self.fragment.sync_in(due.period, offer.signs)
-        memory = None if offer.written else as_compressor(sync.codec)[1]
-        for whole, values in self._changes(live, sync, offer.reached < offer.step, offer.written):
-            piece = whole.of(offer)
+        _, memory = as_compressor(sync.codec)
+        # Written weights are sent exactly, so they leave no error to feed back.
+        if offer.written:
+            memory = None
+        is_tail = offer.reached < offer.step
+        for planned, values in self._changes(live, sync, is_tail, offer.written):
+            piece = planned.of(offer)
             state = {name: residual[piece.start : piece.stop] for name, residual in self.residuals.items()}
-            if memory is not None:
-                values = memory.load(values, state)
-            messages[piece.number] = message = piece.encode(values, offer.step, site)
-            own = piece.zeros()
-            piece.decode_add(message, offer.step, own, 1.0)
-            if memory is not None:
-                memory.sent(own, state)
-            square += _square(piece, own)
-            del values, own
+            with phase("encode"):
+                if memory is not None:
+                    values = memory.load(values, state)
+                messages[piece.number] = piece.encode(values, offer.step, site)
+                # Error feedback and the norm need the values that the other sites will decode.
+                decoded = piece.zeros()
+                piece.decode_add(messages[piece.number], offer.step, decoded, 1.0)
+                if memory is not None:
+                    memory.sent(decoded, state)
+                square += _square(piece, decoded)
+            # They would stay in memory while the next piece is made.
+            del values, decoded
             piece.release()
         return messages, square
 
@@ -132,21 +149,28 @@ class Anchor:
             yield piece, self.signal(piece, live, written)
 
     def _shaped(self, live: Tensor, sync: Sync) -> Iterator[Tensor]:
-        """Yield the shaped change piece by piece. Only one tensor at a time is held."""
-        fields, ready = iter(self.fragment.fields), live.new_empty(0)
+        """Yield the shaped change piece by piece, so that it is never in memory as a whole.
+
+        Shaping needs whole tensors, but a piece may end within one. The rest of that tensor begins the next piece.
+        """
+        fields = iter(self.fragment.fields)
+        rest = live.new_empty(0)
         for piece in self.fragment.pieces:
-            parts, missing = [ready], piece.stop - piece.start - len(ready)
-            while missing > 0:
+            parts = [rest]
+            length = len(rest)
+            while length < piece.numel:
                 field = next(fields)
-                change = self._shape(field.name, field.of(self.values) - field.of(live), sync)
+                with phase("shape"):
+                    change = self._shape(field.name, field.of(self.values) - field.of(live), sync)
                 parts.append(change.flatten())
-                missing -= field.numel
-            cut = len(parts[-1]) + missing
-            ready = parts[-1][cut:]
+                length += field.numel
+            surplus = length - piece.numel
+            cut = len(parts[-1]) - surplus
+            rest = parts[-1][cut:]
             yield torch.cat([*parts[:-1], parts[-1][:cut]])
 
     def _shape(self, name: str, change: Tensor, sync: Sync) -> Tensor:
-        """Shape the change of a tensor on the training device, or on the host if that has no room."""
+        """Shape the change of a tensor on the training device, or on the CPU if the device has no room."""
         outer = self._optimizer  # its options stay in memory when its state is offloaded
         if self.fragment.device != change.device:
             with suppress(torch.cuda.OutOfMemoryError):
@@ -156,7 +180,7 @@ class Anchor:
         sync.shape({name: change}, self.fragment.sender, outer)
         return change
 
-    def forget(self) -> None:
+    def clear_feedback(self) -> None:
         """Clear error feedback, after the change that it belongs to was left out."""
         for residual in self.residuals.values():
             residual.zero_()
@@ -164,21 +188,29 @@ class Anchor:
     def step_alone(self, live: Tensor, due: Round, is_tail: bool, written: bool) -> None:
         """Take the outer step of a round that has only this site's change, which is not compressed."""
         direction = torch.empty_like(self.values)
-        for piece, values in self._changes(live, self.fragment.sync_in(due.period, False), is_tail, written):
+        for piece, values in self._changes(live, self.fragment.sync_in(due.period, signs=False), is_tail, written):
             direction[piece.start : piece.stop] = values
         self.step(direction, is_tail, written)
 
     def step(self, direction: Tensor, is_tail: bool, written: bool, replicas: int = 1) -> None:
         """Take the outer step with the combined messages of a round; see :class:`~.log.Record` for the rest."""
-        if self.fragment.buffers:  # constants stay exact, although weights of thirds are rounded
-            stays = direction.isclose(self.values, 4 * torch.finfo(direction.dtype).eps, 0.0)
-            self.values.copy_(self.values.where(stays | ~(self.values + direction).isfinite(), direction))
-            return
-        if written:
-            self.values.copy_(direction)
-            self.forget()
-            self._reset_optimizer()
-            return
+        with phase("outer_step"):
+            if self.fragment.buffers:
+                self._replace_buffers(direction)
+            elif written:
+                self.values.copy_(direction)
+                self.clear_feedback()
+                self._reset_optimizer()
+            else:
+                self._descend(direction, is_tail, replicas)
+
+    def _replace_buffers(self, mean: Tensor) -> None:
+        # Constants must stay exact, although a mean with weights such as thirds is rounded.
+        is_constant = mean.isclose(self.values, rtol=4 * torch.finfo(mean.dtype).eps, atol=0.0)
+        is_finite = (self.values + mean).isfinite()
+        self.values.copy_(self.values.where(is_constant | ~is_finite, mean))
+
+    def _descend(self, direction: Tensor, is_tail: bool, replicas: int) -> None:
         outer = self.fragment.sync.outer
         if outer is None or self.optimizer is None or is_tail:
             self.values.sub_(direction)
@@ -198,8 +230,12 @@ class Anchor:
         """Return anchor and outer optimizer for a snapshot, without copies. Tensors that ``lookup`` has are only referred to."""
         optimizer = self.optimizer.state_dict() if self.optimizer is not None else None
         views = dict(zip(self.fragment.names, self._views, strict=True))
-        found = {} if self.fragment.buffers else {n: pretrained.reference(v, n, lookup) for n, v in views.items()}
-        references = {name: reference for name, reference in found.items() if reference is not None}
+        references = {}
+        if not self.fragment.buffers:
+            for name, view in views.items():
+                reference = pretrained.reference(view, name, lookup)
+                if reference is not None:
+                    references[name] = reference
         if not references:
             return {"anchor": self.values, "optimizer": optimizer}
         others = {name: view for name, view in views.items() if name not in references}
@@ -212,7 +248,8 @@ class Anchor:
             ValueError: it refers to weights that neither the anchor nor ``lookup`` has.
         """
         self._reset_optimizer()  # frees the state before another is read
-        state, views = trees.read(file), dict(zip(self.fragment.names, self._views, strict=True))
+        state = trees.read(file)
+        views = dict(zip(self.fragment.names, self._views, strict=True))
         if "anchor" in state:
             self.values.copy_(state.pop("anchor"))
         for name, values in state.get("others", {}).items():
@@ -229,15 +266,26 @@ class Anchor:
         if self.optimizer is None:
             return
         # Counts of steps, and state that only one side has, are those of the side that weighs more.
-        larger, smaller, weight = self.optimizer.state_dict(), state["optimizer"], share
+        larger = self.optimizer.state_dict()
+        smaller = state["optimizer"]
+        weight = share
         if share > 0.5:
-            larger, smaller, weight = smaller, larger, 1.0 - share
+            larger, smaller = smaller, larger
+            weight = 1.0 - share
         for index, entries in larger["state"].items():
             others = smaller["state"].get(index, {})
             for name, value in entries.items():
                 if name != "step" and isinstance(value, Tensor) and isinstance(others.get(name), Tensor):
                     _lerp(value, others[name], weight)
         self.optimizer.load_state_dict(larger)
+
+
+def _fingerprint_length(fragment: Fragment) -> int:
+    if fragment.buffers:
+        return 0
+    if fragment.slot is None:
+        return min(FINGERPRINT, fragment.numel)
+    return min(QUARTER_FINGERPRINT, fragment.numel)
 
 
 def _lerp(values: Tensor, other: Tensor, weight: float) -> None:
@@ -250,7 +298,9 @@ def _square(piece: Piece, values: Tensor) -> float:
     """Return the squared norm of parameters; buffers have other units, and count only if they are not finite."""
     parts = torch.split(values, 1 << 18)  # each is converted to float64
     square = sum([float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts], 0.0)
-    return 0.0 if piece.fragment.buffers and math.isfinite(square) else square
+    if piece.fragment.buffers and math.isfinite(square):
+        return 0.0
+    return square
 
 
 def fingerprint(anchors: Iterable[Anchor]) -> tuple[float, ...]:
@@ -283,7 +333,8 @@ def measured(piece: Piece, message: Tensor, step: int) -> float:
     """
     values = piece.zeros()
     try:
-        piece.decode_add(message, step, values, 1.0)
+        with phase("decode"):
+            piece.decode_add(message, step, values, 1.0)
     except (RuntimeError, IndexError, ValueError) as error:
         raise DamagedError(str(error)) from error
     return _square(piece, values)
@@ -293,6 +344,11 @@ def combine(piece: Piece, messages: Sequence[tuple[Offer, Tensor]], out: Tensor,
     """Combine messages into ``out``, which is zero, by the rule of the sync and with the weights of their offers."""
     decoders = []
     for offer, message in messages:
-        stretch = 1.0 if piece.fragment.buffers else offer.stretch  # buffers are sent as values, not as changes
-        decoders.append((offer.weight * stretch * scale, partial(piece.of(offer).decode_add, message, offer.step)))
-    piece.fragment.sync.combine(decoders, out)
+        weight = offer.weight
+        # Buffers are sent as values, and only changes can be stretched.
+        if not piece.fragment.buffers:
+            weight *= offer.stretch
+        decode_add = partial(piece.of(offer).decode_add, message, offer.step)
+        decoders.append((weight * scale, decode_add))
+    with phase("decode"):
+        piece.fragment.sync.combine(decoders, out)

@@ -8,10 +8,19 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 T = TypeVar("T")
-Requests: TypeAlias = "queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]"
+
+
+class _CallRequest(NamedTuple):
+    """A function that a coroutine wants the waiting thread to call."""
+
+    function: Callable[[], Any]
+    answer: Future[Any]
+
+
+Requests: TypeAlias = "queue.SimpleQueue[_CallRequest | None]"
 
 _requests: ContextVar[Requests] = ContextVar("requests")
 """Each call of ``run`` has its own, so that a later one never serves a coroutine that was cancelled."""
@@ -48,8 +57,10 @@ class Background:
                 except queue.Empty:
                     idle()
                     continue
-                if request is not None and request[1].set_running_or_notify_cancel():
-                    request[1].set_result(request[0]())
+                if request is None:
+                    continue
+                if request.answer.set_running_or_notify_cancel():
+                    request.answer.set_result(request.function())
             return future.result()
         finally:
             future.cancel()
@@ -57,7 +68,7 @@ class Background:
     async def in_caller(self, function: Callable[[], T]) -> T:
         """Call a function in the thread that waits in :meth:`run`, which owns the module and the process groups."""
         answer: Future[T] = Future()
-        _requests.get().put((function, answer))
+        _requests.get().put(_CallRequest(function, answer))
         return await asyncio.wrap_future(answer)
 
     def close(self) -> None:

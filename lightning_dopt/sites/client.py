@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from typing_extensions import override
+
 from lightning_dopt_command import Refusal, as_refusal
 
 from .stores import EXTRA, NoCreateError, RefusedError, Store
@@ -26,6 +28,7 @@ DELETE_SECONDS = 10.0
 CUT_OFF_FROM_HOST, CUT_OFF_FROM_BUCKET = 4.0, 15.0
 """Seconds of silence. A host sends signs of life, while a bucket only answers, and sometimes slowly."""
 _LARGE = 1 << 18  # bytes above which a thread hashes or encrypts an object, so that the event loop stays free
+_CHECKSUM_LINE = 79  # bytes
 _NONCE = 12  # bytes; the cipher's standard size
 
 
@@ -42,8 +45,11 @@ class Checksum:
 
     def unwrap(self, key: str, data: bytes) -> bytes | None:
         """Return the content of an object; ``None`` if it is damaged."""
-        content, line = data[:-79], data[-79:]  # the length of _line()
-        return content if line == self._line(key, content) else None
+        content = data[:-_CHECKSUM_LINE]
+        line = data[-_CHECKSUM_LINE:]
+        if line != self._line(key, content):
+            return None
+        return content
 
     @staticmethod
     def _line(key: str, content: bytes) -> bytes:
@@ -73,13 +79,13 @@ class Seal(Checksum):
         self._cipher = AESGCM(Scrypt(salt, length=32, n=2**15, r=8, p=1).derive(secret.encode()))
         self._invalid = InvalidTag
 
+    @override
     def wrap(self, key: str, content: bytes) -> bytes:
-        """See :class:`Checksum`."""
         nonce = os.urandom(_NONCE)
         return nonce + self._cipher.encrypt(nonce, content, key.encode())
 
+    @override
     def unwrap(self, key: str, data: bytes) -> bytes | None:
-        """See :class:`Checksum`."""
         try:
             return self._cipher.decrypt(data[:_NONCE], data[_NONCE:], key.encode())
         except (self._invalid, ValueError):
@@ -106,7 +112,9 @@ class Stopwatch:
     """Counts the time for which this process is awake, until :meth:`stop`: a gap between two ticks counts as two at most."""
 
     def __init__(self, tick: float) -> None:
-        self._tick, self._last, self._sum = tick, now(), 0.0
+        self._tick = tick
+        self._last = now()
+        self._sum = 0.0
         self._count()
 
     @property
@@ -115,7 +123,8 @@ class Stopwatch:
         return self._sum + min(now() - self._last, 2 * self._tick)
 
     def _count(self) -> None:
-        self._sum, self._last = self.seconds, now()
+        self._sum = self.seconds
+        self._last = now()
         self._timer = asyncio.get_running_loop().call_later(self._tick, self._count)
 
     def stop(self) -> None:
@@ -164,6 +173,12 @@ async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], a
             task.cancel()
 
 
+async def _in_thread_if_large(convert: Callable[[str, bytes], T], key: str, data: bytes) -> T:
+    if len(data) > _LARGE:
+        return await asyncio.to_thread(convert, key, data)
+    return convert(key, data)
+
+
 class Client:
     """Reads and writes the objects of one run.
 
@@ -174,7 +189,9 @@ class Client:
     """
 
     def __init__(self, store: Store, timeout: float, warn: Callable[[str], None]) -> None:
-        self.store, self.timeout, self.warn = store, timeout, warn
+        self.store = store
+        self.timeout = timeout
+        self.warn = warn
         self.envelope = Checksum()
         self.traffic = Traffic()
         self.jitter = random.Random()
@@ -190,7 +207,9 @@ class Client:
     @property
     def is_cut_off(self) -> bool:
         """Whether the store has been silent for longer than a working link explains."""
-        return self.silence() >= (CUT_OFF_FROM_HOST if self.store.pushes else CUT_OFF_FROM_BUCKET)
+        if self.store.pushes:
+            return self.silence() >= CUT_OFF_FROM_HOST
+        return self.silence() >= CUT_OFF_FROM_BUCKET
 
     def silence(self) -> float:
         """Return the seconds for which the store has answered none of this site's requests."""
@@ -207,13 +226,17 @@ class Client:
 
     def progress(self, what: str, total: int) -> Callable[[int], None]:
         """Return a function that counts the bytes of a transfer. It says how far that is after ten seconds, then each minute."""
-        began, due, done = now(), 10.0, 0
+        began = now()
+        due = 10.0
+        done = 0
 
         def count(nbytes: int) -> None:
             nonlocal due, done
-            done, seconds = done + nbytes, now() - began
+            done = done + nbytes
+            seconds = now() - began
             if seconds >= due and 0 < done < total:
-                due, rate = seconds + 60.0, done / seconds
+                due = seconds + 60.0
+                rate = done / seconds
                 left = f"{rate * 8e-6:,.1f} Mbit/s, {(total - done) / rate / 60:,.1f} min left"
                 self.say(f"{what}: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB, {left}")
 
@@ -225,10 +248,11 @@ class Client:
         await self._retried(key, partial(self.store.put, key, data))
         return len(data)
 
-    async def unsound(self, folder: str, written: Mapping[str, int]) -> list[str]:
+    async def incomplete(self, folder: str, written: Mapping[str, int]) -> list[str]:
         """Return the keys below a folder that the store lacks, or has with another length than they were ``written`` with."""
         self.traffic.writes += 1
-        listed, found = await self._retried(folder, partial(self.store.lengths, folder)), []
+        listed = await self._retried(folder, partial(self.store.lengths, folder))
+        found = []
         for key, length in written.items():
             if key not in listed:  # listings may lag
                 self.traffic.reads += 1
@@ -252,18 +276,25 @@ class Client:
         """
         slept = 0.0
         while slept <= self.timeout:
-            owns = alone or await self.create(key, content)
             if alone:
                 await self.write(key, content)
+                is_writer = True
+            else:
+                is_writer = await self.create(key, content)
             try:
-                found = await (self.read(key) if owns else self.read_whole(key))
+                # Only its writer may repair a damaged object. The others wait until it is whole.
+                if is_writer:
+                    found = await self.read(key)
+                else:
+                    found = await self.read_whole(key)
             except DamagedError:  # no site has read it, and no other can create it
                 self._warn_now_and_then(f"the store has damaged {key} without an error; it is written again")
                 await self.write(key, content)
                 found = None
             if found is not None:
                 return found
-            await asyncio.sleep(pause := min(0.2 + slept / 2, 10.0))
+            pause = min(0.2 + slept / 2, 10.0)
+            await asyncio.sleep(pause)
             slept += pause
         raise as_refusal(
             TimeoutError(
@@ -281,8 +312,7 @@ class Client:
             data = await self.read_as_stored(key)
             if data is None:
                 return None
-            unwrap = partial(self.envelope.unwrap, key, data)
-            content = await asyncio.to_thread(unwrap) if len(data) > _LARGE else unwrap()
+            content = await _in_thread_if_large(self.envelope.unwrap, key, data)
             if content is not None:
                 return content
         raise DamagedError(f"{self.store.url}: {key} is damaged")
@@ -295,8 +325,12 @@ class Client:
         return data
 
     async def read_expected(self, key: str) -> bytes | None:
-        """:meth:`read` for an object that should exist: ``None`` only if the store is there, since proxies answer 404 for it."""
-        content, witness = await self.read(key), self.store.witness
+        """Read an object that should exist; ``None`` only if it is missing while the store is there.
+
+        A proxy may answer 404 for a store that is away. So a missing object is read again once the witness is found.
+        """
+        content = await self.read(key)
+        witness = self.store.witness
         if content is not None or witness is None:
             return content
 
@@ -309,8 +343,9 @@ class Client:
         return await self.read(key)
 
     async def read_whole(self, key: str, expected: bool = False) -> bytes | None:
-        """:meth:`read` for objects without which no site can continue: a synchronized folder may still be copying it."""
-        return await self._retried(key, partial(self.read_expected if expected else self.read, key), only=DamagedError)
+        """Read an object, and try again while it is damaged: a synchronized folder may still be copying it."""
+        read = self.read_expected if expected else self.read
+        return await self._retried(key, partial(read, key), only=DamagedError)
 
     async def names(self, folder: str) -> list[str]:
         """List the keys below a folder, sorted and relative to it."""
@@ -331,8 +366,7 @@ class Client:
                 self._warn_now_and_then(f"old objects stay, since they cannot be deleted: {error}")
 
     async def _outgoing(self, key: str, content: bytes) -> bytes:
-        wrap = partial(self.envelope.wrap, key, content)
-        data = await asyncio.to_thread(wrap) if len(content) > _LARGE else wrap()
+        data = await _in_thread_if_large(self.envelope.wrap, key, content)
         self.traffic.writes += 1
         self.traffic.sent += len(data)
         return data
@@ -346,20 +380,28 @@ class Client:
         return result
 
     async def _repeated(self, key: str, request: Callable[[], Awaitable[T]], only: type[OSError], limit: float) -> T:
+        """Repeat a request after errors of the class ``only``, with growing pauses.
+
+        A finite ``limit`` in seconds ends the tries even if this client otherwise never gives up.
+        """
         may_fail = limit < math.inf
         longest_pause = 1.0 if self.store.pushes else 10.0  # requests to a host are not billed
-        limit, pause = min(limit, self.timeout), 0.05
+        limit = min(limit, self.timeout)
+        pause = 0.05
         failing: Stopwatch | None = None
         try:
             while True:
                 try:
                     return await request()
                 except only as error:
-                    at_start = isinstance(error, RefusedError) and self.store.witness is None
-                    if at_start or isinstance(error, NoCreateError):
+                    # Before the store has ever worked, a refusal means a wrong address or wrong keys.
+                    is_misconfigured = isinstance(error, RefusedError) and self.store.witness is None
+                    if is_misconfigured or isinstance(error, NoCreateError):
                         raise
-                    failing = failing or Stopwatch(min(max(limit / 8, 0.01), 1.0))
-                    waited, why = failing.seconds, str(error).removeprefix(f"{self.store.url}: ")
+                    if failing is None:
+                        failing = Stopwatch(tick=min(max(limit / 8, 0.01), 1.0))
+                    waited = failing.seconds
+                    why = str(error).removeprefix(f"{self.store.url}: ")
                     if waited >= limit and (self.gives_up or may_fail):
                         raise as_refusal(
                             TimeoutError(f"{self.store.url}: gave up on {key} after {waited:.0f} s ({why})")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from statistics import median
 
-from .log import OUTSIZED, REPLACED, SAME_NAME, WRITTEN_ALONE, Offer, Record
+from .log import OUTSIZED, REPLACED, SAME_NAME, WRITTEN_ALONE, Offer, OfferKey, Record
 from .options import Averaging, Options
 
 LATE_WEIGHT = 0.5  # a late change was computed from the anchors of the round before
@@ -37,14 +37,14 @@ class Timing:
 
     round: float
     grace: float
-    turn: float
+    head_start: float
     """Time that a site has for closing a round before the next site tries."""
     poll: float
     """Shortest interval between two polls of the store."""
     beats: bool
     """Whether sites write heartbeats."""
     upload: float
-    """The part of the round that a usual site uploads."""
+    """The part of the round in which a typical site uploads."""
 
     @classmethod
     def of(cls, seconds: float, sites: int, grace: float | None, upload: float = 0.0) -> Timing:
@@ -52,10 +52,10 @@ class Timing:
         seconds += upload
         crowd = max(1.0, sites / 40)  # bounds the polls per second of all sites together
         poll = min(max(seconds / 200, 0.05), 0.2) * crowd
-        turn = min(max(seconds / 20, 0.25), 3.0) + 2 * poll
-        return cls(
-            seconds, max(seconds / 4, 1.0) if grace is None else grace, turn, poll, sites <= BEATING_SITES, upload
-        )
+        head_start = min(max(seconds / 20, 0.25), 3.0) + 2 * poll
+        if grace is None:
+            grace = max(seconds / 4, 1.0)
+        return cls(seconds, grace, head_start, poll, beats=sites <= BEATING_SITES, upload=upload)
 
     def beat(self, left: float = 0.0) -> float:
         """Return the time until a site's next heartbeat, with ``left`` seconds of training before its offer.
@@ -77,8 +77,9 @@ def order(step: int, numbers: frozenset[int]) -> dict[int, int]:
     return {number: place for place, number in enumerate(ordered)}
 
 
-def turns(place: int) -> float:
-    """Return how many turns the site at a place waits. It grows slowly in the end, for the few survivors of many sites."""
+def head_starts(place: int) -> float:
+    """Return how many head starts the site at a place in the :func:`order` gives to others before it tries itself."""
+    # The logarithm keeps the wait short for the few survivors of many sites.
     return min(place, 8 * math.log2(place + 1))
 
 
@@ -100,7 +101,9 @@ class Quorum:
     """
 
     def __init__(self, options: Options, timing: Timing, begins: float) -> None:
-        self.options, self.timing, self.begins = options, timing, begins
+        self.options = options
+        self.timing = timing
+        self.begins = begins
         self.ended: set[int] = set()
         """The sites that have ended, which count for ``min_sites``."""
         self._reached: float | None = None
@@ -119,8 +122,9 @@ class Quorum:
             return True
         if self._reached is None and sum(present) >= self.options.quorum * sum(waits_for.values()):
             self._reached = max(now, self.begins)
-        since = self._reached if self._reached is not None else self.begins + self.timing.round
-        return now >= since + self.timing.grace
+        if self._reached is None:
+            return now >= self.begins + self.timing.round + self.timing.grace
+        return now >= self._reached + self.timing.grace
 
 
 def outsized(norms: Sequence[float], steps: Sequence[int]) -> list[bool]:
@@ -131,51 +135,79 @@ def outsized(norms: Sequence[float], steps: Sequence[int]) -> list[bool]:
     if len(norms) < MAJORITY:
         return [False] * len(norms)
     pairs = list(zip(norms, steps, strict=True))
-    usual = {own: median(norm * max(1.0, own / max(count, 1)) for norm, count in pairs) for own in set(steps)}
-    return [norm > NORM_LIMIT * usual[count] > 0 for norm, count in pairs]
+    limits = {}
+    for own_steps in set(steps):
+        scaled_norms = [norm * max(1.0, own_steps / max(count, 1)) for norm, count in pairs]
+        limits[own_steps] = NORM_LIMIT * median(scaled_norms)
+    # A median of zero says nothing about the usual size.
+    return [0 < limits[count] < norm for norm, count in pairs]
 
 
 def weighed(offers: Iterable[Offer], step: int, period: int) -> tuple[Offer, ...]:
-    """Return offers as the record of a round lists them: in order, each with a weight or a problem.
-
-    Written weights cannot be averaged with changes. They count alone if at least half of the offers on time have them.
-    """
+    """Return offers as the record of a round lists them: in order, each with a weight or a problem."""
     ordered = sorted(offers, key=lambda offer: (offer.number, offer.step, offer.site))
-    seen: set[tuple[int, int]] = set()
-    good: list[Offer] = []
-    problems: dict[tuple[str, int], str] = {}
-    for offer in ordered:
-        if offer.samples and not offer.problem:
-            if (offer.number, offer.step) in seen:
-                problems[offer.site, offer.step] = SAME_NAME
-            else:
-                seen.add((offer.number, offer.step))
-                good.append(offer)
-    written = [offer for offer in good if offer.written and offer.step == step]
-    if written and 2 * len(written) >= sum(offer.step == step for offer in good):
-        kept, problem = written, REPLACED
-    else:
-        kept, problem = [offer for offer in good if not offer.written], WRITTEN_ALONE
-    if len(kept) < len(good):
-        problems |= {(offer.site, offer.step): problem for offer in good if offer not in kept}
-        good = kept
-    if len({offer.number for offer in good}) >= MAJORITY:
-        large = outsized([offer.norm for offer in good], [min(offer.steps, period) for offer in good])
-        problems |= {(offer.site, offer.step): OUTSIZED for offer, bad in zip(good, large, strict=True) if bad}
-        good = [offer for offer, bad in zip(good, large, strict=True) if not bad]
-    limit = _samples_limit([offer.samples for offer in good])
-    shares = {(o.site, o.step): min(o.samples, limit) * (1.0 if o.step == step else LATE_WEIGHT) for o in good}
-    total = sum(shares.values()) or 1.0
+    problems: dict[OfferKey, str] = {}
+
+    def remaining() -> list[Offer]:
+        return [offer for offer in ordered if offer.samples and not offer.problem and offer.key not in problems]
+
+    problems |= _second_offers(remaining())
+    problems |= _outvoted_offers(remaining(), step)
+    problems |= _outsized_offers(remaining(), period)
+    weights = _weights(remaining(), step)
+    # The record has one parent and one fingerprint for all its offers.
     return tuple(
         replace(
             offer,
-            weight=shares.get((offer.site, offer.step), 0.0) / total,
-            problem=problems.get((offer.site, offer.step), offer.problem),
+            weight=weights.get(offer.key, 0.0),
+            problem=problems.get(offer.key, offer.problem),
             parent="",
             fingerprint=(),
         )
         for offer in ordered
     )
+
+
+def _second_offers(offers: Sequence[Offer]) -> dict[OfferKey, str]:
+    """Leave out all but the first offer that starts of the same site have made for one step."""
+    seen = set()
+    problems = {}
+    for offer in offers:
+        if (offer.number, offer.step) in seen:
+            problems[offer.key] = SAME_NAME
+        seen.add((offer.number, offer.step))
+    return problems
+
+
+def _outvoted_offers(offers: Sequence[Offer], step: int) -> dict[OfferKey, str]:
+    """Leave out either written weights or changes, which cannot be averaged with each other.
+
+    Written weights win if at least half of the offers on time have them.
+    """
+    on_time = [offer for offer in offers if offer.step == step]
+    written = {offer.key for offer in on_time if offer.written}
+    if written and 2 * len(written) >= len(on_time):
+        return {offer.key: REPLACED for offer in offers if offer.key not in written}
+    return {offer.key: WRITTEN_ALONE for offer in offers if offer.written}
+
+
+def _outsized_offers(offers: Sequence[Offer], period: int) -> dict[OfferKey, str]:
+    if len({offer.number for offer in offers}) < MAJORITY:
+        return {}
+    large = outsized([offer.norm for offer in offers], [min(offer.steps, period) for offer in offers])
+    return {offer.key: OUTSIZED for offer, is_large in zip(offers, large, strict=True) if is_large}
+
+
+def _weights(offers: Sequence[Offer], step: int) -> dict[OfferKey, float]:
+    """Return weights that follow the samples, and add up to one."""
+    limit = _samples_limit([offer.samples for offer in offers])
+    credited = {}
+    for offer in offers:
+        credited[offer.key] = float(min(offer.samples, limit))
+        if offer.step != step:
+            credited[offer.key] *= LATE_WEIGHT
+    total = sum(credited.values()) or 1.0
+    return {key: samples / total for key, samples in credited.items()}
 
 
 def stretched(offers: Sequence[Offer]) -> tuple[Offer, ...]:
@@ -189,22 +221,29 @@ def stretched(offers: Sequence[Offer]) -> tuple[Offer, ...]:
         return tuple(offers)
     longest = max(counted, key=lambda offer: (offer.steps, offer.norm))
 
-    def factor(offer: Offer) -> float:
-        return max(1.0, min(longest.steps / offer.steps, longest.norm / offer.norm, STRETCH_LIMIT))
+    def with_stretch(offer: Offer) -> Offer:
+        if offer not in counted:
+            return offer
+        factor = min(longest.steps / offer.steps, longest.norm / offer.norm, STRETCH_LIMIT)
+        return replace(offer, stretch=max(1.0, factor))
 
-    return tuple(replace(offer, stretch=factor(offer)) if offer in counted else offer for offer in offers)
+    return tuple(map(with_stretch, offers))
 
 
 def _samples_limit(samples: Sequence[float]) -> float:
-    return SAMPLES_LIMIT * median(samples) if len(samples) >= MAJORITY else math.inf
+    if len(samples) < MAJORITY:
+        return math.inf
+    return SAMPLES_LIMIT * median(samples)
 
 
 def replicas(counted: Iterable[Offer]) -> int:
-    """Return the number of equal sites whose mean has the noise of the mean with these weights."""
+    """Return the effective number of sites: a plain mean of so many is as noisy as the mean with these weights."""
     weights: dict[int, float] = {}
     for offer in counted:
         weights[offer.number] = weights.get(offer.number, 0.0) + offer.weight
-    return round(1.0 / sum(weight**2 for weight in weights.values())) if weights else 1
+    if not weights:
+        return 1
+    return round(1.0 / sum(weight**2 for weight in weights.values()))
 
 
 def fastest(offers: Iterable[Offer]) -> float:
@@ -227,7 +266,9 @@ def uses_means(averaging: Averaging, sites: int, pieces: int, message_bytes: flo
         return averaging == "pieces"
     share = math.ceil(pieces / max(sites, 1)) / max(pieces, 1)
     everything = (sites - 1) * message_bytes
+    # A site downloads its share of all messages, uploads the means of that share, and downloads all means.
     by_pieces = share * (sites * message_bytes + UPLOAD_COST * mean_bytes) + mean_bytes
-    if sites > 32:  # also with one small piece, since all others then save their requests
+    # Among many sites even the mean of one small piece pays, since all others save their requests.
+    if sites > 32:
         return everything > 2 * mean_bytes
     return everything > 1.25 * by_pieces + 4e6  # the second hop takes as long as a few megabytes

@@ -53,18 +53,22 @@ def settings(url: str, options: Mapping[str, Any]) -> Settings:
         ImportError: a profile needs ``boto3``.
     """
     config = dict(options)
-    provider, profile = config.pop("credential_provider", None), config.pop("profile", None)
+    provider = config.pop("credential_provider", None)
+    profile = config.pop("profile", None)
     prefix = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}[url[:2]]
-    variables = {
-        name.removeprefix(prefix).lower(): v for name, v in os.environ.items() if name.startswith(prefix) and v
-    }
+    variables = {}
+    for name, value in os.environ.items():
+        if name.startswith(prefix) and value:
+            variables[name.removeprefix(prefix).lower()] = value
     # Options of the HTTP client are passed apart, since obstore would drop them.
     client: dict[str, Any] = {name: value for name, value in variables.items() if _is_of_client(name)}
     client |= dict(config.pop("client_options", {}))
     client |= {name: config.pop(name) for name in list(config) if _is_of_client(name)}
     made = Settings(config, client, provider)
-    given = {**variables, **{name.lower().removeprefix(prefix.lower()): value for name, value in config.items()}}
-    if prefix == "AWS_" and provider is None and (profile or not any(name.startswith(_KEYS) for name in given)):
+    given = variables | {name.lower().removeprefix(prefix.lower()): value for name, value in config.items()}
+    has_keys = any(name.startswith(_KEYS) for name in given)
+    can_use_profile = prefix == "AWS_" and provider is None
+    if can_use_profile and (profile or not has_keys):
         _add_profile(url, made, profile, given)
     elif profile is not None:
         raise RefusalError(f"{url}: profile={profile!r} needs s3://, and no credential_provider")
@@ -81,11 +85,11 @@ def _is_of_client(name: str) -> bool:
 
 def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[str, Any]) -> None:
     """Add the keys of an AWS profile. Without any, obstore asks the cloud's metadata service, unless that is turned off."""
-    files = given.get("shared_credentials_file", "~/.aws/credentials"), given.get("config_file", "~/.aws/config")
-    keys, config = (Path(file).expanduser().is_file() for file in files)
+    has_keys_file = Path(given.get("shared_credentials_file", "~/.aws/credentials")).expanduser().is_file()
+    has_config_file = Path(given.get("config_file", "~/.aws/config")).expanduser().is_file()
     named = profile or given.get("profile")
-    if not (named or keys or config):
-        if given.get("ec2_metadata_disabled", "").lower() == "true":
+    if not (named or has_keys_file or has_config_file):
+        if _is_metadata_disabled(given):
             raise RefusalError(
                 f"{url}: there are no keys; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
             )
@@ -95,7 +99,7 @@ def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[s
         import botocore.session
         from obstore.auth.boto3 import Boto3CredentialProvider
     except ImportError as error:
-        if named or keys or given.get("ec2_metadata_disabled", "").lower() == "true":
+        if named or has_keys_file or _is_metadata_disabled(given):
             raise ImportError(f"{url}: AWS profiles need boto3: pip install boto3") from error
         return  # on a cloud's machine the file may hold just the region
     try:
@@ -105,8 +109,14 @@ def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[s
         stored = core.get_scoped_config()
     except Exception as error:  # botocore has many kinds, such as for an expired SSO session
         raise RefusalError(f"{url}: the AWS profile {named or 'default'!r} gives no keys: {error}") from error
-    made.provider, made.from_profile = fetch.__call__, True  # without its region, which would override the user's
+    # The bare method hides the provider's region, which would override the user's.
+    made.provider = fetch.__call__
+    made.from_profile = True
     if "region" in stored and given.keys().isdisjoint(("region", "default_region")):
         made.config["region"] = stored["region"]
     if "endpoint_url" in stored and given.keys().isdisjoint(_ENDPOINTS):
         made.config["endpoint"] = stored["endpoint_url"]
+
+
+def _is_metadata_disabled(given: Mapping[str, Any]) -> bool:
+    return given.get("ec2_metadata_disabled", "").lower() == "true"

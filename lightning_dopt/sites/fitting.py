@@ -2,8 +2,7 @@
 
 The choice is that of fixed ranks, by :class:`~lightning_dopt.sync.ladder.Ladder`, from the times in the offers.
 A slow site does not lengthen the rounds, which would cost more than it adds; it makes its offers ahead instead.
-But while a site is behind the run,
-turns grow with the time that this has lasted, so that it can catch up although nobody waits for it.
+But while a site is behind the run, rounds grow with the time that this has lasted. So it can catch up although no round waits.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from .log import Offer, Setting
 SLOWEST = 20.0
 """No round waits for a site that is slower than the fastest by more than this factor. Its changes would be too old."""
 STRETCH = 8
-"""A turn is at least the steps for which a site has been behind, divided by this."""
+"""The steps between two rounds are at least those for which a site has been behind, divided by this."""
 
 
 def first_setting(start: int) -> Setting:
@@ -31,13 +30,17 @@ def first_setting(start: int) -> Setting:
 
 
 def following(setting: Setting, slots: Sequence[int]) -> Setting:
-    """Return the next round, with the same rung. ``slots`` are the quarters that have tensors; the others pass their turn."""
+    """Return the next round, with the same rung. ``slots`` are the quarters that have tensors; the others get no round."""
     later = [slot for slot in slots if slot > setting.slot]
-    slot = later[0] if later else slots[0]
-    turns = (slot - setting.slot) % FRAGMENTS or FRAGMENTS
+    if later:
+        slot = later[0]
+        distance = slot - setting.slot
+    else:
+        slot = slots[0]
+        distance = slot + FRAGMENTS - setting.slot
     earlier = list(setting.earlier)
     earlier[setting.slot] = setting.step
-    return replace(setting, step=setting.step + turns * setting.turn, slot=slot, earlier=earlier)
+    return replace(setting, step=setting.step + distance * setting.turn, slot=slot, earlier=earlier)
 
 
 def is_too_slow(step_seconds: float, fastest: float) -> bool:
@@ -63,8 +66,10 @@ def choose(
     keep_zeros = any(offer.masked for offer in offers)
     ladder = Ladder.from_state_dict(setting.ladder)
     # A site that has just caught up has not timed a round yet.
-    stretches = behind or (setting.stretched > 0 and not all(offer.latency for offer in offers))
-    if not stretches and fastest and any(offer.latency for offer in offers):
+    awaits_times = setting.stretched > 0 and not all(offer.latency for offer in offers)
+    stretches = behind or awaits_times
+    has_times = fastest > 0 and any(offer.latency for offer in offers)
+    if has_times and not stretches:
         _move(ladder, offers, fastest, keep_zeros, at_once=setting.stretched > 0)
     rung = ladder.rung
     stretched = 0
@@ -96,9 +101,10 @@ def _move(ladder: Ladder, offers: Sequence[Offer], fastest: float, keep_zeros: b
 
 
 def _stretched(rung: Rung, steps: int, keep_zeros: bool) -> Rung:
+    """Return a rung with rounds that are long enough for a site that has been behind for so many steps."""
     wanted = steps / STRETCH
     if wanted <= rung.turn:
         return rung
     if wanted > TURNS[-1]:
         return Rung(TURNS[-1], rung.bits if keep_zeros else 1)
-    return Rung(next(turn for turn in TURNS if turn >= wanted), rung.bits)
+    return Rung(next(length for length in TURNS if length >= wanted), rung.bits)

@@ -11,7 +11,8 @@ from lightning_dopt.plan import Plan
 from . import closing
 from .closer import FEW, OFFERS_AT_ONCE
 from .closing import Timing
-from .layout import LARGEST, Layout, Piece, check_plan
+from .fragments import LARGEST, Piece
+from .layout import Layout, check_plan
 from .options import Averaging
 from .snapshots import DOWNLOADS, UPLOADS
 
@@ -73,7 +74,9 @@ def forecast_layout(
     layout: Layout, sites: int, steps: int, link: StoreLink, step_seconds: float, averaging: Averaging = "auto"
 ) -> StoreForecast:
     """:func:`forecast_sites` for a given layout."""
-    total, periods, replayed = StoreForecast(), math.ceil(steps / layout.period), 0.0
+    total = StoreForecast()
+    periods = math.ceil(steps / layout.period)
+    replayed = 0.0
     due = [step for step in range(layout.period + 1, 2 * layout.period + 1) if layout.due(step)]
     timing = Timing.of(step_seconds * layout.period / len(due), sites, None)
     for step in due:
@@ -81,14 +84,18 @@ def forecast_layout(
         one = _round(pieces, sites, link, timing, averaging)
         upload = sum(piece.nbytes for piece in pieces) / link.up
         one.writes += 2 * sites * _beats(Timing.of(timing.round, sites, None, upload))  # a write and a listing each
-        total.round_s, total.means = max(total.round_s, one.round_s), total.means or one.means
+        total.round_s = max(total.round_s, one.round_s)
+        total.means = total.means or one.means
         total.stall_s += periods * max(0.0, one.round_s - layout.delay * step_seconds)
         for count in ("uploaded", "downloaded", "writes", "reads"):
             setattr(total, count, getattr(total, count) + periods * getattr(one, count))
-        replayed += sum(piece.mean_bytes if one.means else sites * piece.nbytes for piece in pieces)
-    between = max(closing.SNAPSHOT_ROUNDS / len(due), layout.snapshot_bytes / replayed)
+        if one.means:
+            replayed += sum(piece.mean_bytes for piece in pieces)
+        else:
+            replayed += sites * sum(piece.nbytes for piece in pieces)
+    periods_per_snapshot = max(closing.SNAPSHOT_ROUNDS / len(due), layout.snapshot_bytes / replayed)
     start = sum(fragment.numel for fragment in layout.fragments) * layout.dtype.itemsize
-    snapshots = start + (periods // between + 1) * layout.snapshot_bytes
+    snapshots = start + (periods // periods_per_snapshot + 1) * layout.snapshot_bytes
     total.uploaded += snapshots
     total.writes += snapshots / LARGEST
     total.stall_s += (start + layout.snapshot_bytes) / link.up  # the first and the last snapshot
@@ -97,11 +104,20 @@ def forecast_layout(
 
 
 def _round(pieces: Sequence[Piece], sites: int, link: StoreLink, timing: Timing, way: Averaging) -> StoreForecast:
-    count, message, mean = len(pieces), sum(p.nbytes for p in pieces), sum(p.mean_bytes for p in pieces)
+    """Return the costs of one round. Its time consists of the upload, the closing, and the rest after the record."""
+    count = len(pieces)
+    message = sum(p.nbytes for p in pieces)
+    mean = sum(p.mean_bytes for p in pieces)
     cost = StoreForecast(means=closing.uses_means(way, sites, count, message, mean))
 
     def transfer(nbytes: float, rate: float, requests: float, at_once: int) -> float:
-        return max(nbytes / rate + link.latency, math.ceil(requests / at_once) * link.latency) if requests else 0.0
+        if not requests:
+            return 0.0
+        return max(nbytes / rate + link.latency, math.ceil(requests / at_once) * link.latency)
+
+    # Among few sites, all list and read the offers while the round is open. Otherwise only the closer does.
+    is_eager = sites <= FEW and not cost.means
+    readers = sites if is_eager else 1
 
     upload = transfer(message, link.up, count, UPLOADS) + 3 * link.latency
     close = (6 + math.ceil(sites / OFFERS_AT_ONCE)) * link.latency
@@ -111,30 +127,38 @@ def _round(pieces: Sequence[Piece], sites: int, link: StoreLink, timing: Timing,
         own = transfer(sites * message / count, link.down, sites, 2 * DOWNLOADS) + mean / count / link.up
         averaging = share * (own + 2 * link.latency)
         rest = averaging + timing.pause(averaging) + transfer(mean, link.down, count, DOWNLOADS) + 2 * link.latency
-        cost.uploaded, cost.downloaded = sites * message + mean, sites * (message + mean)
-        cost.writes, cost.reads = count + sites * _looks(timing, averaging), 2 * sites * count + sites
+        cost.uploaded = sites * message + mean
+        cost.downloaded = sites * (message + mean)
+        cost.writes = count + sites * _looks(timing, averaging)
+        cost.reads = 2 * sites * count + sites
     else:
-        close, rest = close + others, others * (sites > FEW)
-        cost.uploaded, cost.downloaded = sites * message, sites * (sites - 1) * message
-        cost.reads = sites * (sites - 1) * count + sites * (sites if sites <= FEW else 1)
-    cost.round_s = upload + close + (timing.pause(close) if sites > 1 else 0.0) + rest
-    listing = sites if sites <= FEW and not cost.means else 1
-    cost.writes += sites * (count + 2) + 5 * listing
+        close += others
+        rest = 0.0 if is_eager else others
+        cost.uploaded = sites * message
+        cost.downloaded = sites * (sites - 1) * message
+        cost.reads = sites * (sites - 1) * count + sites * readers
+    until_seen = timing.pause(close) if sites > 1 else 0.0
+    cost.round_s = upload + close + until_seen + rest
+    cost.writes += sites * (count + 2) + 5 * readers
     cost.reads += sites * (6 + _looks(timing, close) + upload / 5)
     return cost
 
 
 def _beats(timing: Timing) -> int:
     """Return the heartbeats of a site in a round."""
-    left, beats = timing.round, 0
+    left = timing.round
+    beats = 0
     while timing.beats and left > 0:
-        left, beats = left - timing.beat(max(left - timing.upload, 0.0)), beats + 1
+        left = left - timing.beat(max(left - timing.upload, 0.0))
+        beats = beats + 1
     return beats
 
 
 def _looks(timing: Timing, seconds: float) -> int:
     """Return how often a site looks for something that takes this long."""
-    waited, looks = 0.0, 1
+    waited = 0.0
+    looks = 1
     while waited < seconds:
-        waited, looks = waited + timing.pause(waited) + 0.05, looks + 1
+        waited = waited + timing.pause(waited) + 0.05
+        looks = looks + 1
     return looks

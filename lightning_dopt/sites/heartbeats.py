@@ -17,7 +17,9 @@ SILENCE = 2.0
 BEHIND_SILENCE = 10.0
 """Fewest seconds of silence after which a site no longer counts as behind. Its link is full while it catches up."""
 _BEHIND = ".behind"
-_NAME = re.compile(rf"({SITE.pattern})\.\d{{1,12}}\.(\d{{1,12}})\.(\d{{1,12}})({re.escape(_BEHIND)})?")
+_NAME = re.compile(
+    rf"(?P<site>{SITE.pattern})\.\d{{1,12}}\.(?P<step>\d{{1,12}})\.(?P<ms>\d{{1,12}})(?P<behind>{re.escape(_BEHIND)})?"
+)
 """Site, count, its step, the milliseconds until its next heartbeat, and a mark. So one listing reads those of all sites."""
 
 
@@ -43,7 +45,8 @@ class Heartbeats:
     """
 
     def __init__(self, client: Client, site: str) -> None:
-        self.client, self.site = client, site
+        self.client = client
+        self.site = site
         self.is_behind = False
         """Whether this site asks for longer rounds, in order to catch up."""
         self._numbers = count()
@@ -61,7 +64,9 @@ class Heartbeats:
         for number in self._numbers:
             seconds = interval()
             if wanted():
-                name = f"{self.site}.{number}.{step()}.{round(1000 * min(seconds + max(self._delays), 1e8))}"
+                # The announced interval includes this site's delays, so that others do not take it for dead.
+                milliseconds = round(1000 * min(seconds + max(self._delays), 1e8))
+                name = f"{self.site}.{number}.{step()}.{milliseconds}"
                 if self.is_behind:
                     name += _BEHIND
                 self._own.add(name)
@@ -85,21 +90,30 @@ class Heartbeats:
     async def look(self) -> list[Heartbeat]:
         """List the heartbeats, and return those that other sites have written since the listing before."""
         names = await self.client.names(ALIVE)
-        new, listed = [], set()
-        for match in filter(None, map(_NAME.fullmatch, names)):
-            number = number_of(match[1])
+        new = []
+        listed = set()
+        for name in names:
+            match = _NAME.fullmatch(name)
+            if match is None:
+                continue
+            number = number_of(match["site"])
             if number == number_of(self.site):
-                self._own.add(match[0])
+                self._own.add(name)
                 continue
             listed.add(number)
-            if match[0] not in self._names or number not in self._last:
-                self._last[number] = Heartbeat(now(), int(match[2]), int(match[3]) / 1000, bool(match[4]))
+            if name not in self._names or number not in self._last:
+                self._last[number] = Heartbeat(
+                    now(), int(match["step"]), int(match["ms"]) / 1000, bool(match["behind"])
+                )
                 new.append(self._last[number])
         self._last = {number: last for number, last in self._last.items() if number in listed}
         self._names = set(names)
         self._listings += 1
         self._listed = now()
-        return new if self._listings > 1 else []  # the first listing cannot tell new from old
+        # The first listing cannot tell new from old.
+        if self._listings == 1:
+            return []
+        return new
 
     def behind(self) -> set[int]:
         """Return the living sites that were trying to catch up at the last listing."""

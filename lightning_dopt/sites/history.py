@@ -12,10 +12,11 @@ from lightning_dopt_command import as_refusal
 from . import anchors, pretrained, snapshots, trees
 from .anchors import Anchor
 from .client import DamagedError
-from .closer import Member, Messages
+from .fragments import Fragment
 from .joining import Reminder, polled
-from .layout import Fragment, Round
+from .layout import Round
 from .log import ForkError, Record, at, parse_record, read_record, steps_in
+from .member import Member, Messages
 from .pretrained import Lookup
 from .results import Result
 from .snapshots import Blob
@@ -33,7 +34,7 @@ class History:
 
     Args:
         member: This site.
-        held: The anchors, with this site's own initial weights.
+        initial: The anchors, with this site's own initial weights.
         on_record: Called with each result that is applied.
     """
 
@@ -41,8 +42,11 @@ class History:
     round: Round
     """The round after :attr:`head`."""
 
-    def __init__(self, member: Member, held: dict[Fragment, Anchor], on_record: Callable[[Result], None]) -> None:
-        self.member, self.client, self.anchors, self.on_record = member, member.client, held, on_record
+    def __init__(self, member: Member, initial: dict[Fragment, Anchor], on_record: Callable[[Result], None]) -> None:
+        self.member = member
+        self.client = member.client
+        self.anchors = initial
+        self.on_record = on_record
         self.reloads = 0
         """Times that the anchors differed from those of the other sites."""
         self.pretrained: Callable[[], Lookup] = lambda: pretrained.nothing
@@ -61,28 +65,39 @@ class History:
 
     async def begin(self, creator: bool) -> None:
         """Start the run from this site's weights if no site has, and load its present state."""
-        member, client = self.member, self.client
-        first = await read_record(client, member.start)
-        progress = -1
-        while first is None and not (member.decides and creator):
-            parts = len(await client.names(at("parts", member.start)))
-            if member.may_found and parts == progress:
-                break
-            # Jitter keeps waiting sites from all taking over at once.
-            progress, seconds = parts, CREATOR_SECONDS * (1.0 + client.jitter.random())
-            first = await polled(client, lambda: read_record(client, member.start), "the first snapshot", seconds)
+        first = await read_record(self.client, self.member.start)
+        if first is None and not (self.member.decides and creator):
+            first = await self._wait_for_start()
         if first is None:
             first = await self._propose_start()
-        if first.snapshot == member.site:
+        if first.snapshot == self.member.site:
             self._move_to(first)
         else:
-            own = await asyncio.to_thread(
-                list, (snapshots.digest_of(trees.stream(a.shared())) for a in self.anchors.values())
-            )
-            await self._load(member.start, own)
+            # Fragments that this site has already, as after the same seed, are not downloaded.
+            await self._load(self.member.start, await asyncio.to_thread(self._hashes))
         await self.catch_up()
 
+    def _hashes(self) -> list[str]:
+        return [snapshots.digest_of(trees.stream(anchor.shared())) for anchor in self.anchors.values()]
+
+    async def _wait_for_start(self) -> Record | None:
+        """Wait for the first record; ``None`` if the upload of the first snapshot has stalled, and this site takes over."""
+        member = self.member
+        client = self.client
+        parts_before = -1
+        while True:
+            parts = len(await client.names(at("parts", member.start)))
+            if member.may_found and parts == parts_before:
+                return None
+            parts_before = parts
+            # Jitter keeps waiting sites from all taking over at once.
+            seconds = CREATOR_SECONDS * (1.0 + client.jitter.random())
+            first = await polled(client, lambda: read_record(client, member.start), "the first snapshot", seconds)
+            if first is not None:
+                return first
+
     async def _propose_start(self) -> Record:
+        """Upload this site's weights as the first snapshot, and return the first record, which may be another site's."""
         member = self.member
 
         async def show_life() -> None:
@@ -124,7 +139,8 @@ class History:
                 await result.collect()
                 return result
             except DamagedError as error:
-                if any(step >= record.step for step, _ in await snapshots.complete(self.client, self.member.start)):
+                # Snapshots delete the pieces of old rounds.
+                if await snapshots.exists_from(self.client, self.member.start, record.step):
                     return None
                 await self._pause(wait, f"the result of step {record.step}", error)
 
@@ -152,13 +168,19 @@ class History:
         Raises:
             TimeoutError: the run closes rounds faster than this site replays them.
         """
-        goal, nearest, passes = self.head.step, float("inf"), 0
+        goal = self.head.step
+        nearest = float("inf")
+        passes = 0
         behind: list[int] = []
         while (record := await read_record(self.client, self.round.step)) is not None:
+            # A pass replays all rounds that were closed when it began. Each should leave fewer than the one before.
             if record.step > goal:
                 behind = [step for step in steps_in(await self.client.names("rounds")) if step > self.head.step]
                 goal = max(behind, default=record.step)
-                passes = passes + 1 if len(behind) >= max(nearest, 2) else 0
+                if len(behind) >= max(nearest, 2):
+                    passes += 1
+                else:
+                    passes = 0
                 nearest = min(nearest, len(behind))
                 if passes >= PASSES:
                     raise as_refusal(
@@ -171,7 +193,8 @@ class History:
 
     async def _replay(self, first: Record, later: Sequence[int]) -> None:
         """Apply a record, and with it some of the ``later`` ones: fitted rounds may be shorter than a request takes."""
-        layout, records = self.member.layout, [first]
+        layout = self.member.layout
+        records = [first]
         if layout.fitted:
             at_once = min(REPLAYS, REPLAY_BYTES * layout.rounds_per_period // layout.snapshot_bytes)
             for record in await asyncio.gather(*(read_record(self.client, step) for step in later[:at_once])):
@@ -191,18 +214,23 @@ class History:
 
     async def _load(self, least: int, known: Sequence[str] = ()) -> None:
         """Load the newest snapshot that is whole, of step ``least`` or later."""
-        client, wait = self.client, Reminder(self.client.warn)
+        client = self.client
+        wait = Reminder(self.client.warn)
         while True:
             problem = DamagedError(f"{client.store.url} lists no snapshot")
             for step, site in await snapshots.complete(client, self.member.start):
+                if step < least:
+                    continue
                 try:
-                    record = await read_record(client, step, expected=True) if step >= least else None
-                    if record is not None:
-                        async with snapshots.downloaded(client, at("snapshots", step, site), known) as files:
-                            self.changing = True
-                            await snapshots.restore(self.anchors.values(), files, self.pretrained())
-                        self._move_to(record)
-                        return
+                    record = await read_record(client, step, expected=True)
+                    if record is None:
+                        continue
+                    # The anchors change only after the whole download, so a damaged part leaves them as they are.
+                    async with snapshots.downloaded(client, at("snapshots", step, site), known) as files:
+                        self.changing = True
+                        await snapshots.restore(self.anchors.values(), files, self.pretrained())
+                    self._move_to(record)
+                    return
                 except DamagedError as error:
                     problem = error
             await self._pause(wait, "a snapshot", problem)
@@ -211,9 +239,10 @@ class History:
         if wait.slept >= self.client.timeout:
             raise as_refusal(TimeoutError(f"gave up on {what} after {wait.slept:.0f} s: {problem}")) from problem
         wait.remind(f"{what}: {problem}")
-        await asyncio.sleep(pause := min(max(wait.slept / 4, 0.05), 5.0))
-        wait.slept += pause
+        await wait.sleep(min(max(wait.slept / 4, 0.05), 5.0))
 
     def _move_to(self, record: Record) -> None:
-        self.head, self.round = record, self.member.layout.round_after(record)
+        following = self.member.layout.round_after(record)
+        self.head = record
+        self.round = following
         self.changing = False

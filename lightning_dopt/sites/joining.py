@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import os
@@ -9,7 +10,7 @@ import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from itertools import count, islice, takewhile
+from itertools import count, islice
 from typing import Any, TypeVar
 
 from lightning_dopt._earlier.defaults import as_begun
@@ -32,14 +33,21 @@ class Reminder:
     """Says what a site waits for, after half a minute and then less and less frequently."""
 
     def __init__(self, warn: Callable[[str], None], first: float = 30.0) -> None:
-        self.warn, self.began, self._next = warn, now(), first
+        self.warn = warn
+        self.began = now()
+        self._next = first
         self.slept = 0.0
-        """For the caller to count its pauses; unlike :attr:`waited` they leave out a time in which the process was suspended."""
+        """The sum of the pauses. Unlike :attr:`waited`, it leaves out a time in which the process was suspended."""
 
     @property
     def waited(self) -> float:
         """Seconds since the wait began."""
         return now() - self.began
+
+    async def sleep(self, seconds: float) -> None:
+        """Pause, and add that to :attr:`slept`."""
+        await asyncio.sleep(seconds)
+        self.slept += seconds
 
     def remind(self, what: str) -> None:
         """Warn, if it is time to."""
@@ -87,7 +95,11 @@ class Entry:
         """Propose an object that all sites must agree on, and return the one that counts. A named closer is its only writer."""
         if self.options.closer is None:
             return await self.client.decide(key, content)
-        return await self.client.read_whole(key, expected=True) or await self.client.decide(key, content, alone=True)
+        # An earlier start of the closer may have decided already, and this store would let it be overwritten.
+        existing = await self.client.read_whole(key, expected=True)
+        if existing:
+            return existing
+        return await self.client.decide(key, content, alone=True)
 
 
 async def enter(
@@ -116,10 +128,32 @@ async def enter(
     entry = Entry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
     client.say = lambda line: say(f"site {options.name}: {line}")
-    if options.folder is not None:  # its launcher has checked the address, and the host may be away for any time
+    if options.folder is not None:
+        # The launcher has checked the address, and the host may be away for any time.
         client.gives_up = False
         founder = await client.read_as_stored(FOUNDER)
-        entry.founder = None if founder is None else founder.decode(errors="replace").strip()
+        if founder is not None:
+            entry.founder = founder.decode(errors="replace").strip()
+    run = await _open_or_create_run(entry, plan)
+    entry.format = run["format"]
+    entry.defaults = _match_plan(store.url, run, plan)
+    for option in ("shares", "closer"):
+        own = getattr(options, option)
+        if run[option] != own:
+            raise RefusalError(f"{OWNER}({option}={own!r}): the run at {store.url} has {option}={run[option]!r}")
+    client.establish(RUN)
+    entry.number = await _claim_number(client, options)
+    if options.shares is not None and entry.number >= options.shares:
+        client.warn(
+            f"all {options.shares} shares have been claimed; it reads share {entry.number % options.shares} as well"
+        )
+    return entry
+
+
+async def _open_or_create_run(entry: Entry, plan: Plan) -> dict[str, Any]:
+    """Check that the store can hold a run, and return the run's manifest."""
+    client = entry.client
+    options = entry.options
     run = await open_run(client, options.secret)
     client.timeout = options.timeout
     own = {"plan": identity(plan), "plan_text": repr(plan), "shares": options.shares, "closer": options.closer}
@@ -134,29 +168,24 @@ async def enter(
     while run is None:
         what = f"{_first_site(entry)} to create the run"
         run = await polled(client, lambda: open_run(client, options.secret), what, math.inf)
-    entry.format = run["format"]
-    for version in (3, 4):  # the manifest does not say which release has written it
+    return run
+
+
+def _match_plan(url: str, run: Mapping[str, Any], plan: Plan) -> int | None:
+    """Return the value of :attr:`Entry.defaults` with which this site's plan is the run's.
+
+    Raises:
+        ValueError: the run has another plan.
+    """
+    # The manifest does not say which release has written it.
+    for version in (3, 4):
         begun = as_begun(run["plan"], version, plan)
+        if begun is plan:
+            return None
         if begun is not None:
-            entry.defaults = None if begun is plan else version
-            break
-    else:
-        place = difference(run["plan"], plan, "plan")
-        raise RefusalError(
-            f"{store.url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}"
-        )
-    for option in ("shares", "closer"):
-        if run[option] != own[option]:
-            raise RefusalError(
-                f"{OWNER}({option}={own[option]!r}): the run at {store.url} has {option}={run[option]!r}"
-            )
-    client.establish(RUN)
-    entry.number = await _claim_number(client, options)
-    if options.shares is not None and entry.number >= options.shares:
-        client.warn(
-            f"all {options.shares} shares have been claimed; it reads share {entry.number % options.shares} as well"
-        )
-    return entry
+            return version
+    place = difference(run["plan"], plan, "plan")
+    raise RefusalError(f"{url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}")
 
 
 def _first_site(entry: Entry) -> str:
@@ -187,17 +216,11 @@ def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) 
     if "facts" in run:  # runs of earlier releases have none
         _compare_facts(client, run["facts"], own.get("facts", {}))
     for name in {**run["shapes"], **own["shapes"]}:
-        theirs, mine = (side["shapes"].get(name, "not trained") for side in (run, own))
+        theirs = run["shapes"].get(name, "not trained")
+        mine = own["shapes"].get(name, "not trained")
         if theirs != mine:
             raise RefusalError(f"{url}: the run has another model: {name!r} is {theirs} there and {mine} here")
-    theirs, mine = run.get("digests", {}), own.get("digests", {})
-    other = [name for name in {**theirs, **mine} if theirs.get(name) != mine.get(name)] if "digests" in run else []
-    if other or ("digests" not in run and run["frozen"] != own["frozen"]):
-        which = f", such as {other[0]!r}" if other else ""
-        raise RefusalError(
-            f"{url}: the run has other frozen weights{which}, which sites do not exchange; load the same ones, or use the same "
-            "seed"
-        )
+    _compare_frozen(url, run, own)
     if any(run[part] != own[part] for part in ("dtype", "fragments", "pieces")):
         raise RefusalError(
             f"{url}: the run's messages have another layout ({run['dtype']} there, {own['dtype']} here); use the same precision, "
@@ -205,10 +228,24 @@ def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) 
         )
 
 
+def _compare_frozen(url: str, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    advice = "which sites do not exchange; load the same ones, or use the same seed"
+    # Runs of earlier releases have one hash for all frozen weights.
+    if "digests" not in run:
+        if run["frozen"] != own["frozen"]:
+            raise RefusalError(f"{url}: the run has other frozen weights, {advice}")
+        return
+    theirs = run["digests"]
+    mine = own.get("digests", {})
+    for name in {**theirs, **mine}:
+        if theirs.get(name) != mine.get(name):
+            raise RefusalError(f"{url}: the run has other frozen weights, such as {name!r}, {advice}")
+
+
 def _compare_facts(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:
     for name in own:
         if name in run and run[name] != own[name]:
-            theirs, mine = _excerpts(*(json.dumps(side[name], sort_keys=True) for side in (run, own)))
+            theirs, mine = _excerpts(json.dumps(run[name], sort_keys=True), json.dumps(own[name], sort_keys=True))
             raise RefusalError(
                 f"{client.store.url}: all sites must agree in {name!r}, which is {theirs} in the run and {mine} here; take the "
                 "run's, or another address"
@@ -221,12 +258,25 @@ def _excerpts(*texts: str) -> list[str]:
     """Shorten long texts to the place where they begin to differ."""
     if max(map(len, texts)) <= 80:
         return list(texts)
-    common = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(*texts, strict=False)))
+    common = 0
+    for one, other in zip(*texts, strict=False):
+        if one != other:
+            break
+        common += 1
     first = max(common - 30, 0)
-    return ["..." * (first > 0) + text[first : first + 80] + "..." * (len(text) > first + 80) for text in texts]
+    excerpts = []
+    for text in texts:
+        excerpt = text[first : first + 80]
+        if first > 0:
+            excerpt = "..." + excerpt
+        if len(text) > first + 80:
+            excerpt += "..."
+        excerpts.append(excerpt)
+    return excerpts
 
 
 async def _probe(client: Client, token: str) -> None:
+    """Refuse a store on which a second creation of an object replaces the first."""
     key = f"probes/{token}"
     try:
         await client.decide(key, b"1")
@@ -250,7 +300,8 @@ async def _refuse_foreign_files(client: Client) -> None:
 
 async def _claim_number(client: Client, options: Options) -> int:
     """Return the number of this site's name, which gives its seeds and its share. A new name claims a free one."""
-    name, own = options.name, to_json(options.name)
+    name = options.name
+    own = to_json(options.name)
     if options.closer is not None:
         # On such a store no number can be claimed, so it follows from the name.
         number = int(name) % 2**31 if name.isdecimal() else zlib.crc32(own) >> 1
@@ -259,11 +310,14 @@ async def _claim_number(client: Client, options: Options) -> int:
     known = await client.read_whole(f"names/{name}")
     if known is not None:
         return int(known)
-    for lost in count():
+    for collisions in count():
         taken = set(await registered(client))
-        # After repeated collisions many sites start together; they spread over more numbers, but leave no share unused.
-        free = list(islice((number for number in count() if number not in taken), 2 ** max(0, lost - 2)))
-        number = client.jitter.choice([number for number in free if number < (options.shares or 0)] or free)
+        # Repeated collisions mean that many sites start together, so they choose among more and more numbers.
+        choices = 2 ** max(0, collisions - 2)
+        free = list(islice((number for number in count() if number not in taken), choices))
+        # Numbers with a share of their own come first, so that no share stays unread.
+        with_share = [number for number in free if number < (options.shares or 0)]
+        number = client.jitter.choice(with_share or free)
         if await client.decide(f"sites/{number}", own) == own:
             break
     return int(await client.decide(f"names/{name}", b"%d" % number))

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.sync.apply import Replace
 
 from .anchors import Anchor
-from .layout import Fragment
+from .fragments import Fragment
 
 
 class Weights(Protocol):
@@ -45,6 +47,8 @@ class Live:
     def __init__(self, weights: Weights, fragments: Iterable[Fragment]) -> None:
         self.weights = weights
         self.work = {fragment: Work() for fragment in fragments}
+        self.loss = math.nan
+        """The mean loss of the last samples."""
 
     @property
     def has_work(self) -> bool:
@@ -77,18 +81,19 @@ class Live:
         """Return new anchors with the present values."""
         return {fragment: Anchor(fragment, await self.read(fragment), sends) for fragment in self.work}
 
-    async def merge(self, anchor: Anchor, sent: Tensor | None, sound: bool) -> None:
-        """Combine a new anchor with the steps since its fragment was ``sent``. Unless they are ``sound``, drop those."""
+    async def merge(self, anchor: Anchor, sent: Tensor | None, keeps_steps: bool) -> None:
+        """Combine a new anchor with the steps since its fragment was ``sent``. Without ``keeps_steps``, drop those."""
         fragment = anchor.fragment
         if self.work[fragment].written:  # the anchor is older than the live tensors
             return
-        if not sound:
-            anchor.forget()
-        if not sound or isinstance(fragment.merge, Replace):
+        if not keeps_steps:
+            anchor.clear_feedback()
+        if not keeps_steps or isinstance(fragment.merge, Replace):
             values = anchor.values
         else:
             values = await self.read(fragment)
-            fragment.merge(values, anchor.values, sent)
+            with phase("merge"):
+                fragment.merge(values, anchor.values, sent)
         await self.write(fragment, values)
 
     async def restart(self, anchors: Mapping[Fragment, Anchor]) -> None:
@@ -102,10 +107,15 @@ class Live:
         """Return what only this site has of a fragment; see :meth:`~.site.Site.state_dict`."""
         fragment = anchor.fragment
         work = self.work[fragment]
-        moved = work.steps > 0 or work.written or not isinstance(fragment.merge, Replace)
-        live = await self.weights.read(fragment.names) if moved else {}
-        live = {name: t.clone() if copies or copies_live else t for name, t in live.items()}
-        residuals = {name: t.clone() if copies else t for name, t in anchor.residuals.items()}
+        differs_from_anchor = work.steps > 0 or work.written or not isinstance(fragment.merge, Replace)
+        live = {}
+        if differs_from_anchor:
+            live = dict(await self.weights.read(fragment.names))
+        if copies or copies_live:
+            live = {name: tensor.clone() for name, tensor in live.items()}
+        residuals = dict(anchor.residuals)
+        if copies:
+            residuals = {name: tensor.clone() for name, tensor in residuals.items()}
         return {"live": live or None, "residuals": residuals, **vars(work)}
 
     async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
@@ -119,4 +129,7 @@ class Live:
 
 def tensors_of(anchors: Mapping[Fragment, Anchor]) -> dict[str, Tensor]:
     """Return the values of anchors by the names of their tensors."""
-    return {name: t for fragment, anchor in anchors.items() for name, t in fragment.tensors(anchor.values).items()}
+    tensors: dict[str, Tensor] = {}
+    for fragment, anchor in anchors.items():
+        tensors |= fragment.tensors(anchor.values)
+    return tensors

@@ -37,7 +37,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from lightning_dopt_command import RefusalError
 
@@ -48,6 +48,8 @@ RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
 SECRET = "DOPT_SECRET"
+NUMBER_LIMIT = 1e100
+"""The counts, times and norms in an offer are smaller than this."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
 SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
 
@@ -70,7 +72,9 @@ def at(kind: str, step: int, *more: object) -> str:
 def step_of(name: str) -> int | None:
     """Return the step with which a listed name begins; ``None`` for files of others, such as conflict copies."""
     first = name.partition("/")[0]
-    return int(first) if len(first) == 10 and first.isdecimal() else None
+    if len(first) == 10 and first.isdecimal():
+        return int(first)
+    return None
 
 
 def number_of(site: str) -> int:
@@ -81,6 +85,13 @@ def number_of(site: str) -> int:
 def to_json(value: Any) -> bytes:
     """Encode plain data."""
     return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
+
+
+class OfferKey(NamedTuple):
+    """Identifies an offer. A record may list two of one site: one on time, and one late."""
+
+    site: str
+    step: int
 
 
 @dataclass(frozen=True)
@@ -141,6 +152,11 @@ class Offer:
         """The site's number."""
         return number_of(self.site)
 
+    @property
+    def key(self) -> OfferKey:
+        """The site and the step."""
+        return OfferKey(self.site, self.step)
+
     def plain(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
         return {f.name: getattr(self, f.name) for f in fields(self) if getattr(self, f.name) != f.default}
@@ -156,36 +172,40 @@ class Offer:
             given = json.loads(content)
             # Only the closer gives weights.
             offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0, "stretch": 1.0})
-            counts = (offer.reached, offer.steps, offer.model)
-            sizes: tuple[float, ...] = (
-                *counts,
-                offer.samples,
-                offer.norm,
-                offer.step_seconds,
-                offer.upload,
-                offer.dropped,
-            )
-            sizes += (offer.latency, offer.transfer, offer.encoding, offer.samples_alone)
-            flags = (offer.done, offer.written, offer.signs, offer.masked, offer.returns)
-            valid = (
-                (offer.site, offer.step, type(offer.step)) == (site, step, int)
-                and NAME.fullmatch(offer.name) is not None
-                and all(type(count) is int for count in counts)
-                and all(0 <= size < 1e100 for size in sizes)
-                and (not offer.samples if offer.returns else offer.reached <= step and not offer.share)
-                and 0 <= offer.share <= 1
-                and all(map(math.isfinite, (*offer.fingerprint, offer.loss if offer.loss is not None else 0.0)))
-                and all(type(flag) is bool for flag in flags)
-                and type(offer.parent) is str
-                and offer.problem in ("", NOT_FINITE)
-            )
+            valid = offer.key == (site, step) and offer._has_valid_types() and offer._has_valid_values()
         except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
             valid = False
         if not valid:
             raise DamagedError(f"{at('offers', step, site)} is no offer")
         return offer
 
+    def _has_valid_types(self) -> bool:
+        counts = (self.step, self.reached, self.steps, self.model)
+        flags = (self.done, self.written, self.signs, self.masked, self.returns)
+        return (
+            all(type(count) is int for count in counts)
+            and all(type(flag) is bool for flag in flags)
+            and type(self.parent) is str
+        )
 
+    def _has_valid_values(self) -> bool:
+        counts = (self.reached, self.steps, self.model, self.samples, self.dropped, self.samples_alone)
+        measures = (self.norm, self.step_seconds, self.upload, self.latency, self.transfer, self.encoding)
+        in_range = (
+            all(0 <= number < NUMBER_LIMIT for number in (*counts, *measures))
+            and 0 <= self.share <= 1
+            and all(map(math.isfinite, self.fingerprint))
+            and (self.loss is None or math.isfinite(self.loss))
+        )
+        if not in_range or not NAME.fullmatch(self.name) or self.problem not in ("", NOT_FINITE):
+            return False
+        if self.returns:
+            return not self.samples
+        # Only a returning site may be ahead of the round, or bring a model.
+        return self.reached <= self.step and not self.share
+
+
+# The problems for which an offer is left out. Records store these texts.
 DAMAGED, NOT_FINITE, OUTSIZED = "damaged", "not finite", "outsized"
 OTHER_HISTORY, SAME_NAME = "built on another history", "second offer of its name"
 WRITTEN_ALONE = "its weights were overwritten, and those of most sites were not"
@@ -209,7 +229,7 @@ class Setting:
     ladder: dict[str, Any]
     """The state of the :class:`~lightning_dopt.sync.ladder.Ladder`."""
     stretched: int = 0
-    """Steps for which a site has been behind the run. Turns are longer than the ladder's meanwhile."""
+    """Steps for which a site has been behind the run. Rounds are longer than the ladder's meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -248,6 +268,7 @@ class Record:
     returned: str = ""
     """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
     digest: str = field(default="", compare=False)
+    """Hash of the stored record, which the next one names as its parent."""
 
     @property
     def is_tail(self) -> bool:
@@ -273,11 +294,14 @@ class Record:
     def merged(self) -> Offer | None:
         """The offer of the site that has returned, if it brings a model."""
         offer = self.on_time.get(self.returned)
-        return offer if offer is not None and offer.share else None
+        if offer is None or not offer.share:
+            return None
+        return offer
 
     def encode(self) -> bytes:
         """Return the content of the record's object in the store."""
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
+        # Sites of earlier releases cannot read a record with fields that they do not know.
         for f in fields(self):
             if f.name in _SINCE_FORMAT_2 and values[f.name] == f.default:
                 del values[f.name]
@@ -303,7 +327,9 @@ def parse_record(content: bytes) -> Record:
 async def read_record(client: Client, step: int, expected: bool = False) -> Record | None:
     """Return the record of a round; ``None`` while it is open. ``expected``: see :meth:`Client.read_expected`."""
     content = await client.read_whole(at("rounds", step), expected)
-    return None if content is None else parse_record(content)
+    if content is None:
+        return None
+    return parse_record(content)
 
 
 def steps_in(names: Iterable[str]) -> list[int]:
@@ -325,7 +351,8 @@ async def open_run(client: Client, secret: str | None) -> dict[str, Any] | None:
     Raises:
         ValueError: the secret is wrong, missing or not expected, or the run is of a newer release.
     """
-    client.envelope, url = Checksum(), client.store.url
+    client.envelope = Checksum()
+    url = client.store.url
     content = await client.read_whole(RUN)
     if content is None:
         return None

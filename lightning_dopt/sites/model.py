@@ -19,10 +19,12 @@ from . import pretrained, snapshots
 from .anchors import Anchor
 from .background import Background
 from .client import Client, DamagedError
-from .closer import Member
+from .fragments import Fragment
 from .joining import Reminder
-from .layout import Fragment, Layout
+from .layout import Layout
+from .live import tensors_of
 from .log import MODEL, RUN, Record, at, parse_record, steps_in
+from .member import Member
 from .options import Options
 from .places import is_hosted, locate, own_copy
 from .pretrained import Lookup
@@ -62,8 +64,13 @@ def read_model(
 
     async def read() -> dict[str, Any]:
         copy = own_copy(url)
-        away = "" if copy is None else await _why_away(url, options)
-        client, run = await (connect(str(copy)) if away else connect(url, options))
+        away = ""
+        if copy is not None:
+            away = await _why_away(url, options)
+        if away:
+            client, run = await connect(str(copy))
+        else:
+            client, run = await connect(url, options)
         try:
             return await model_in(client, run, start) | {"away": away}
         finally:
@@ -96,33 +103,40 @@ async def model_in(
     url = client.store.url
     client.establish(RUN)
     client.say = lambda line: print(line, file=sys.stderr)
-    content, constants = await client.read_whole(MODEL), await snapshots.read_constants(client)
+    content = await client.read_whole(MODEL)
+    constants = await snapshots.read_constants(client)
     if content is None or constants is None:
         raise RefusalError(f"{url}: no site has stored the model yet; let one start")
     model = json.loads(content)
     lookup = _lookup(constants.get("models", []), start)
     layout = _layout(run, model)
     fragments = _fragments(model) if layout is None else layout.fragments
-    held = {f: Anchor(f, torch.zeros(f.numel, dtype=f.dtype, device="cpu")) for f in fragments}
-    head = await _load_newest(client, model["start"], held, lookup)
-    later = [step for step in steps_in(await client.names("rounds")) if step > head.step]
+    anchors = {f: Anchor(f, torch.zeros(f.numel, dtype=f.dtype, device="cpu")) for f in fragments}
+    head = await _load_newest(client, model["start"], anchors, lookup)
+    newest = max([head.step, *steps_in(await client.names("rounds"))])
     problem = "its plan has components of your own; import them, and call export_checkpoint"
     if layout is not None:
-        member = Member(client, Options("export"), -1, "", layout, model["start"])
-        head, problem = await _replay(member, held, head, max(later, default=head.step))
-    anchors = {name: t for f, anchor in held.items() for name, t in f.tensors(anchor.values).items()}
-    state = dict(constants["rest"])
-    for key, (name, reference, *kind) in constants.get("pretrained", {}).items():
-        state[key] = _as_saved(pretrained.resolve(name, reference, [lookup]), *kind)
-    state |= {key: _as_saved(anchors[name], *kind) for key, (name, *kind) in constants["aliases"].items()}
+        member = Member(client, Options("export"), number=-1, token="", layout=layout, start=model["start"])
+        head, problem = await _replay(member, anchors, head, newest)
+    has_ended = head.last and not head.stopped
     return {
-        "state_dict": state,
+        "state_dict": _state_dict(tensors_of(anchors), constants, lookup),
         "about": constants["about"],
         "step": head.reached,
-        "end": None if head.last and not head.stopped else model["end"],
-        "run_step": later[-1] if later and later[-1] > head.step else head.reached,
+        "end": None if has_ended else model["end"],
+        "run_step": newest if newest > head.step else head.reached,
         "problem": problem,
     }
+
+
+def _state_dict(trained: Mapping[str, Tensor], constants: Mapping[str, Any], lookup: Lookup) -> dict[str, Any]:
+    """Put the module's state together from stored constants, pretrained weights, and the trained ones."""
+    state = dict(constants["rest"])
+    for key, (name, reference, shape, dtype) in constants.get("pretrained", {}).items():
+        state[key] = _as_saved(pretrained.resolve(name, reference, [lookup]), shape, dtype)
+    for key, (name, shape, dtype) in constants["aliases"].items():
+        state[key] = _as_saved(trained[name], shape, dtype)
+    return state
 
 
 def _lookup(models: list[dict[str, Any]], start: Callable[[], nn.Module] | None) -> Lookup:
@@ -142,10 +156,14 @@ def _layout(run: Mapping[str, Any], model: Mapping[str, Any]) -> Layout | None:
     plan = stored_plan(run["plan"])
     if plan is None:
         return None
-    buffers = {name for about in model["fragments"] if about["buffers"] for name in about["names"]}
-    shapes = [{n: s for n, s in model["shapes"].items() if (n in buffers) == kind} for kind in (False, True)]
-    layout = Layout(plan, shapes[0], shapes[1], getattr(torch, model["dtype"])).as_in(model)
-    return layout if all(layout.describe()[part] == model[part] for part in ("fragments", "pieces")) else None
+    buffer_names = {name for about in model["fragments"] if about["buffers"] for name in about["names"]}
+    parameters = {name: shape for name, shape in model["shapes"].items() if name not in buffer_names}
+    buffers = {name: shape for name, shape in model["shapes"].items() if name in buffer_names}
+    layout = Layout(plan, parameters, buffers, getattr(torch, model["dtype"])).as_in(model)
+    described = layout.describe()
+    if described["fragments"] != model["fragments"] or described["pieces"] != model["pieces"]:
+        return None
+    return layout
 
 
 def _fragments(model: Mapping[str, Any]) -> list[Fragment]:
@@ -162,19 +180,19 @@ def _fragments(model: Mapping[str, Any]) -> list[Fragment]:
     ]
 
 
-async def _load_newest(client: Client, start: int, held: Mapping[Fragment, Anchor], lookup: Lookup) -> Record:
+async def _load_newest(client: Client, start: int, anchors: Mapping[Fragment, Anchor], lookup: Lookup) -> Record:
     problem = DamagedError(f"{client.store.url} has no snapshot yet")
     for step, site in await snapshots.complete(client, start):
         try:
             record = parse_record(await snapshots.needed(client, at("rounds", step)))
-            await snapshots.load(client, step, site, held.values(), lookup)
+            await snapshots.load(client, step, site, anchors.values(), lookup)
             return record
         except DamagedError as error:
             problem = error
     raise problem
 
 
-async def _replay(member: Member, held: Mapping[Fragment, Anchor], head: Record, last: int) -> tuple[Record, str]:
+async def _replay(member: Member, anchors: Mapping[Fragment, Anchor], head: Record, last: int) -> tuple[Record, str]:
     """Apply the rounds up to a step. Return the last record that was applied, and why the next was not."""
     wait = Reminder(member.client.say, 10.0)
     while head.step < last:
@@ -188,7 +206,7 @@ async def _replay(member: Member, held: Mapping[Fragment, Anchor], head: Record,
             await result.collect()
         except DamagedError as error:
             return head, str(error)
-        await result.apply(held)
+        await result.apply(anchors)
         head = record
     return head, ""
 
@@ -196,5 +214,6 @@ async def _replay(member: Member, held: Mapping[Fragment, Anchor], head: Record,
 def _as_saved(anchor: Tensor, shape: list[int], dtype_name: str) -> Tensor:
     """Give an anchor the type and shape that the module's tensor has."""
     dtype = getattr(torch, dtype_name.removeprefix("torch."))
-    tensor = torch.view_as_complex(anchor.clone()) if dtype.is_complex else anchor
-    return tensor.to(dtype).expand(shape)
+    if dtype.is_complex:
+        anchor = torch.view_as_complex(anchor.clone())
+    return anchor.to(dtype).expand(shape)

@@ -37,9 +37,9 @@ class Options:
     """The machine's folder under ``dopt host`` and ``dopt join``. The site keeps a copy of the model there."""
 
     def __post_init__(self) -> None:
-        for option, value in {"name": self.name, "closer": "a" if self.closer is None else self.closer}.items():
-            if not isinstance(value, str) or not NAME.fullmatch(value):
-                raise RefusalError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")
+        _check_name("name", self.name)
+        if self.closer is not None:
+            _check_name("closer", self.closer)
         if self.secret == "":
             raise RefusalError(
                 f"{SECRET} is empty: set it to the secret of the run, or unset it for a run that is not sealed"
@@ -59,3 +59,8 @@ class Options:
                 f"{OWNER}(closer={self.closer!r}, shares={self.shares}, name={self.name!r}): sites cannot claim shares on such a "
                 f"store; name them '0' to '{self.shares - 1}'"
             )
+
+
+def _check_name(option: str, value: object) -> None:
+    if not isinstance(value, str) or not NAME.fullmatch(value):
+        raise RefusalError(f"{OWNER}({option}={value!r}): must be 1 to 80 letters, digits, '.', '_' or '-'")

@@ -62,19 +62,25 @@ async def saved_in(entry: Entry, folder: Path) -> Saved | None:
     client = _client(entry, folder)
     if await log.open_run(client, entry.options.secret) is None:
         return None
-    for step in reversed(log.steps_in(await client.names("rounds"))):
-        record = parse_record(await snapshots.needed(client, at("rounds", step)))
-        model = json.loads(await snapshots.needed(client, log.MODEL))
-        apart = await client.read(at(_APART, step, record.snapshot))
-        return Saved(client, model, record, None if apart is None else Apart(**json.loads(apart)))
-    return None
+    steps = log.steps_in(await client.names("rounds"))
+    if not steps:
+        return None
+    step = steps[-1]
+    record = parse_record(await snapshots.needed(client, at("rounds", step)))
+    model = json.loads(await snapshots.needed(client, log.MODEL))
+    apart = await client.read(at(_APART, step, record.snapshot))
+    if apart is None:
+        return Saved(client, model, record, None)
+    return Saved(client, model, record, Apart(**json.loads(apart)))
 
 
 async def newest(entry: Entry) -> Saved | None:
     """Return the state that this machine has saved last, of whichever run."""
     assert entry.options.folder is not None
     records = sorted(entry.options.folder.glob("own/*/rounds/[0-9]*"), key=lambda path: path.stat().st_mtime)
-    return await saved_in(entry, records[-1].parents[1]) if records else None
+    if not records:
+        return None
+    return await saved_in(entry, records[-1].parents[1])
 
 
 class OwnCopy:
@@ -88,7 +94,8 @@ class OwnCopy:
 
     def __init__(self, entry: Entry, model: Mapping[str, Any], tasks: Tasks) -> None:
         assert entry.options.folder is not None
-        self.entry, self.tasks = entry, tasks
+        self.entry = entry
+        self.tasks = tasks
         self.folder = entry.options.folder / "own" / model["creator"]
         self._client = _client(entry, self.folder)
         self._client.envelope = entry.client.envelope
@@ -103,28 +110,37 @@ class OwnCopy:
     async def describe_run(self) -> None:
         """Copy what never changes. The constants appear a little after the run's start."""
         await self._copy([log.RUN, log.MODEL])
-        client, pause = self.entry.client, 0.5
+        client = self.entry.client
+        pause = 0.5
         while not (sites := await client.names(log.CONSTANTS)):
             await client.store.changed(pause)
             pause = min(2 * pause, 60.0)
-        parts = f"constant-parts/{sites[0]}"
-        await self._copy([*(f"{parts}/{name}" for name in await client.names(parts)), f"{log.CONSTANTS}/{sites[0]}"])
+        folder = f"constant-parts/{sites[0]}"
+        parts = [f"{folder}/{name}" for name in await client.names(folder)]
+        # The index comes last, since it says that the parts exist.
+        await self._copy([*parts, f"{log.CONSTANTS}/{sites[0]}"])
 
     async def _copy(self, keys: Iterable[str]) -> None:
         for key in keys:
-            if not (self.folder / key).exists() and (data := await self.entry.client.read_as_stored(key)) is not None:
-                try:
-                    await self._client.store.put(key, data)
-                except OSError as error:
-                    self._warn(error)
-                    return
+            if (self.folder / key).exists():
+                continue
+            data = await self.entry.client.read_as_stored(key)
+            if data is None:
+                continue
+            try:
+                await self._client.store.put(key, data)
+            except OSError as error:
+                self._warn(error)
+                return
 
     async def save(self, anchors: Iterable[Anchor], step: int, apart: Apart | None) -> None:
         """Take the state of the anchors, and write it in the background."""
         await self.wait()
         began = now()
         blobs = await snapshots.blobs_of(anchors, self._client.warn)
-        self._writing = self.tasks.spawn(self._write(blobs, step, None if apart is None else asdict(apart), began))
+        # The counts are copied now, since later rounds change them during the write.
+        counts = None if apart is None else asdict(apart)
+        self._writing = self.tasks.spawn(self._write(blobs, step, counts, began))
 
     async def wait(self) -> None:
         """Wait until the last state is on the disk."""
@@ -133,7 +149,8 @@ class OwnCopy:
 
     async def _write(self, blobs: list[Blob], step: int, apart: Mapping[str, Any] | None, began: float) -> None:
         client = self._client
-        site = f"{self.entry.number}-{secrets.token_hex(4)}"  # the state that is there stays whole until the record
+        # With a new name, an earlier state of the same step stays whole until the record names this one.
+        site = f"{self.entry.number}-{secrets.token_hex(4)}"
         try:
             await snapshots.write(client, step, site, blobs)
             if apart is not None:

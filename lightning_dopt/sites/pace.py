@@ -24,7 +24,7 @@ MARGIN = 1.04
 """In fitted rounds a slow site takes itself for slower by this factor. So it drifts ahead, and waits instead of the fast ones."""
 HOPELESS = 8
 """Rounds of the greatest length that a site may miss, before it stops asking for long rounds."""
-ADVICE = 2.0, 16
+ADVICE_FACTOR, ADVICE_ROUNDS = 2.0, 16
 """A site that is slower than the fastest by this factor, for so many rounds in a row, advises a smaller batch."""
 _SURE_STEPS = 5  # their median is not that of a first step, which compiles the model
 _UNKNOWN_ROUND = 20.0
@@ -42,8 +42,12 @@ class Pace:
     """
 
     def __init__(self, history: History, heartbeats: Heartbeats, tasks: Tasks, step: Callable[[], int]) -> None:
-        self.history, self.heartbeats, self.tasks, self.step = history, heartbeats, tasks, step
-        self.member, self.client = history.member, history.client
+        self.history = history
+        self.heartbeats = heartbeats
+        self.tasks = tasks
+        self.step = step
+        self.member = history.member
+        self.client = history.client
         self.upload_rate = 0.0
         """Bytes per second of this site's last upload."""
         self.uploads: deque[tuple[int, float]] = deque(maxlen=16)
@@ -62,11 +66,16 @@ class Pace:
         self._byte_times: deque[float] = deque(maxlen=FRAGMENTS)
         self._seconds: deque[float] = deque(maxlen=min(max(self.member.layout.period, 5), 100))
         self._stride = 1.0
+        """Steps that the fastest site takes during one of this site."""
         self._owed = 0.0
         """Steps of the run that have passed during this site's steps, and that it has not skipped yet."""
         self._hurries = False
-        self._missed = self._slow_rounds = 0
+        """Whether this site skips all but one step before its next fitted round, in order to catch up."""
+        self._missed = 0
+        """Rounds of the greatest length that it has missed since it was last on time."""
+        self._slow_rounds = 0
         self._watch: asyncio.Future[None] | None = None
+        """Ends when other sites have reached the end of the round."""
         self._search: asyncio.Future[None] | None = None
         self._lag = 0
         """Steps that the others were found ahead in this round, and that this site has not skipped yet."""
@@ -83,7 +92,10 @@ class Pace:
     @property
     def step_seconds(self) -> float:
         """The median time of this site's steps; 0 before the first."""
-        return median(self._seconds.copy()) if self._seconds else 0.0  # training appends in another thread
+        if not self._seconds:
+            return 0.0
+        # The times are copied, since training appends to them in another thread.
+        return median(self._seconds.copy())
 
     @property
     def offers_ahead(self) -> bool:
@@ -127,10 +139,13 @@ class Pace:
 
     def timing(self) -> Timing:
         """Return the polling intervals and the grace period of the next round."""
-        head, due = self.history.head, self.history.round
+        head = self.history.head
+        due = self.history.round
         step_seconds = head.step_seconds or self.step_seconds
         seconds = step_seconds * (due.step - max(head.step, head.reached))
-        rates = [offer.upload for offer in head.counted if offer.upload] or [self.upload_rate or math.inf]
+        rates = [offer.upload for offer in head.counted if offer.upload]
+        if not rates:
+            rates = [self.upload_rate or math.inf]
         grace = self.member.options.grace
         timing = Timing.of(seconds, len(head.offers), grace, due.nbytes / median_high(rates))
         if not self.member.layout.fitted or grace is not None:
@@ -144,9 +159,14 @@ class Pace:
 
     def beat(self) -> float:
         """Return the time until this site's next heartbeat."""
-        due, seconds = self.history.round, self.history.head.step_seconds or self.step_seconds
-        step = due.following if self.offered >= due.step else due.step
-        return self.timing().beat(max(step - self.step(), 0) * seconds if seconds else _UNKNOWN_ROUND / 4)
+        step_seconds = self.history.head.step_seconds or self.step_seconds
+        if not step_seconds:
+            return self.timing().beat(_UNKNOWN_ROUND / 4)
+        due = self.history.round
+        next_offer = due.step
+        if self.offered >= due.step:
+            next_offer = due.following
+        return self.timing().beat(max(next_offer - self.step(), 0) * step_seconds)
 
     def skips(self, left: int) -> int:
         """Return the number of steps to skip now, of those that are ``left`` until the next sync.
@@ -160,12 +180,16 @@ class Pace:
         lag = max(min(self._lag, left - 1), 0)
         self._lag -= lag
         left -= lag
-        closed = self._watch is not None and self._watch.done()
-        takes = 1 if closed else max(1, math.floor(left / self._stride + 1e-9))
-        return lag + max(left - 1 - math.ceil((takes - 1) * self._stride - 1e-9), 0)
+        has_closed = self._watch is not None and self._watch.done()
+        own_steps = 1
+        if not has_closed:
+            own_steps = max(1, math.floor(left / self._stride + 1e-9))
+        # The site takes one step now, and keeps a stride of the run's steps for each of its later ones.
+        reserved = math.ceil((own_steps - 1) * self._stride - 1e-9)
+        return lag + max(left - 1 - reserved, 0)
 
     def _fitted_skips(self, left: int) -> int:
-        """A part of a step, and steps that cannot be skipped now, are carried over."""
+        """Return the steps to skip in fitted rounds. Fractions, and steps that cannot be skipped now, are carried over."""
         if self._hurries:
             return max(left - 1, 0)
         if self._stride == 1.0:
@@ -179,20 +203,29 @@ class Pace:
     def compare(self, own: Offer | None) -> None:
         """Compare this site's speed with that of the last record, which has the site's ``own`` offer if that was on time."""
         fastest = self.history.head.step_seconds
-        seconds = own.step_seconds if own is not None else self.step_seconds  # best measured in the same round
-        ratio = seconds / fastest if fastest else 1.0
+        seconds = self.step_seconds
+        # The offer's time was measured in the same round as that of the fastest site.
+        if own is not None:
+            seconds = own.step_seconds
+        ratio = 1.0
+        if fastest:
+            ratio = seconds / fastest
         self._stride = ratio if ratio > SLACK else 1.0
         if self.member.layout.fitted and self.member.options.pace:
             self._advise(ratio)
 
     def _advise(self, ratio: float) -> None:
-        factor, rounds = ADVICE
-        if self._slow_rounds >= rounds:  # it is said once
+        """Advise a smaller batch, once, when this site has been slower than the fastest for long enough."""
+        if self._slow_rounds >= ADVICE_ROUNDS:
             return
-        self._slow_rounds = self._slow_rounds + 1 if ratio >= factor else 0
-        if ratio > fitting.SLOWEST and len(self._seconds) >= _SURE_STEPS:  # it takes part in few rounds
-            self._slow_rounds = rounds
-        if self._slow_rounds < rounds:
+        if ratio > fitting.SLOWEST and len(self._seconds) >= _SURE_STEPS:
+            # Such a site takes part in few rounds, so it is told at once.
+            self._slow_rounds = ADVICE_ROUNDS
+        elif ratio >= ADVICE_FACTOR:
+            self._slow_rounds += 1
+        else:
+            self._slow_rounds = 0
+        if self._slow_rounds < ADVICE_ROUNDS:
             return
         slower = f"its steps take {ratio:.1f} times as long as those of the fastest site"
         batch = f"give it 1/{round(ratio)} of its batch size"
@@ -221,14 +254,18 @@ class Pace:
             joins: Whether this site begins within a round. It then looks for the offers of the others, who need not wait for it.
             late: Whether this site was late for the last round. Then, and if it joins, it skips to the step of the others.
         """
-        if self.member.layout.fitted:  # turns are too short to look around in them: it offers after one step
+        # Fitted rounds are too short to look for the others, so a site that is behind offers after one step.
+        if self.member.layout.fitted:
             self._hurries = late or (joins and self.history.head.step > self.member.start)
             if self._hurries:
                 self._search = self.tasks.spawn(self._bound_the_step())
             return
         if not self.member.options.pace:
             return
-        self._watch = self.tasks.spawn(self._end_of_round(self.history.round.step, joins))
+        if joins:
+            self._watch = self.tasks.spawn(self._until_others_offer(self.history.round.step))
+        else:
+            self._watch = self.tasks.spawn(self._until_closed(self.history.round.step))
         if (joins or late) and self.history.head.step_seconds and self.heartbeats_wanted():
             self._search = self.tasks.spawn(self._find_others())
 
@@ -238,7 +275,7 @@ class Pace:
         may_be_many = not self.history.head.offers and self.member.number >= BEATING_SITES
         return self.member.options.closer is None and self.timing().beats and not may_be_many
 
-    def rest(self) -> None:
+    def stop_watching(self) -> None:
         """Stop looking out, because this site has reached the end of the round."""
         for task in (self._watch, self._search):
             if task is not None:
@@ -252,24 +289,29 @@ class Pace:
         await asyncio.sleep(max(BEHIND_SILENCE, fitting.SLOWEST * self.history.head.step_seconds))
         self.heartbeats.is_behind = False
 
-    async def _end_of_round(self, step: int, joins: bool) -> None:
+    async def _until_closed(self, step: int) -> None:
+        """Return when the round at a step has a record."""
+        while True:
+            timing = self.timing()
+            await asyncio.sleep(max((timing.round or _UNKNOWN_ROUND) / 4, 10 * timing.poll))
+            if await read_record(self.client, step) is not None:
+                return
+
+    async def _until_others_offer(self, step: int) -> None:
+        """Return when another site has offered for the round at a step."""
         member = self.member
         while True:
             timing = self.timing()
-            await asyncio.sleep(
-                max((timing.round or _UNKNOWN_ROUND) / (20 if joins else 4), timing.poll * (1 if joins else 10))
-            )
-            if joins:
-                offered = filter(log.SITE.fullmatch, await self.client.names(at("offers", step)))
-                is_first = self.history.head.step == member.start  # no speeds are known
-                nearly_done = is_first and 4 * (step - self.step()) <= member.layout.period
-                if not nearly_done and any(log.number_of(site) != member.number for site in offered):
-                    return
-            elif await read_record(self.client, step) is not None:
+            await asyncio.sleep(max((timing.round or _UNKNOWN_ROUND) / 20, timing.poll))
+            offered = filter(log.SITE.fullmatch, await self.client.names(at("offers", step)))
+            # No speeds are known in the first round. A site that is in its last quarter takes all steps.
+            is_first = self.history.head.step == member.start
+            nearly_done = is_first and 4 * (step - self.step()) <= member.layout.period
+            if not nearly_done and any(log.number_of(site) != member.number for site in offered):
                 return
 
     async def _find_others(self) -> None:
-        """Wait for a new heartbeat: one that is in the store already may be that of a dead site."""
+        """Find how far the others are ahead, by a new heartbeat: one that is in the store may be that of a dead site."""
         pause = self.timing().beat() / 2
         await self.heartbeats.look()
         while True:

@@ -8,26 +8,26 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from .client import now
-from .closer import Member
+from .member import Member
 from .pace import Pace
 
 T = TypeVar("T")
 
 LONGEST_WAIT = 10.0
-"""Seconds after which a site that is cut off goes on alone, even if its rounds are longer."""
+"""Seconds after which a site that is cut off continues alone, even if its rounds are longer."""
 LAST_WAIT = 120.0
 """Seconds for which a machine under a launcher waits for a silent store, once it has nothing left to train."""
 
 
 class CutOffError(Exception):
-    """The store is silent, and the site has stopped waiting for a task, which goes on."""
+    """The store is silent, and the site has stopped waiting for a task, which continues."""
 
     def __init__(self, task: asyncio.Future[Any]) -> None:
         self.task = task
 
 
 def may_train_alone(member: Member) -> bool:
-    """Return whether the options allow it. They may ask to wait for the others, or not to trust a single site."""
+    """Return whether a site may train alone. Options may ask it to wait, and a robust plan trusts no single site."""
     options = member.options
     waits = not options.pace or options.min_sites > 1 or options.closer is not None
     return member.format > 1 and not waits and not member.layout.robust
@@ -41,7 +41,9 @@ class Patience:
     """
 
     def __init__(self, pace: Pace) -> None:
-        self.pace, self.history, self.client = pace, pace.history, pace.client
+        self.pace = pace
+        self.history = pace.history
+        self.client = pace.client
 
     async def for_a_round(self, work: Awaitable[T]) -> T:
         """Wait during training."""
@@ -49,20 +51,25 @@ class Patience:
 
     async def at_the_end(self, work: Awaitable[T]) -> T:
         """Wait after the last step. Without a launcher, requests end with an error after the option ``timeout``."""
-        return await self.for_seconds(work, math.inf if self.client.gives_up else LAST_WAIT)
+        if self.client.gives_up:
+            return await self.for_seconds(work, math.inf)
+        return await self.for_seconds(work, LAST_WAIT)
 
     async def for_seconds(self, work: Awaitable[T], seconds: float) -> T:
         """Wait for as long as the store answers, and at least for so many seconds.
 
         Raises:
-            CutOffError: the work goes on in the background.
+            CutOffError: the work continues in the background.
         """
         if not may_train_alone(self.pace.member):
             return await work
-        task, began = asyncio.ensure_future(work), now()
+        task = asyncio.ensure_future(work)
+        began = now()
         try:
             while not task.done():
-                if self.client.is_cut_off and now() - began >= seconds and not self.history.changing:
+                has_waited_enough = self.client.is_cut_off and now() - began >= seconds
+                # Training alone begins with a copy of the anchors, so they must not be between two records.
+                if has_waited_enough and not self.history.changing:
                     raise CutOffError(task)
                 await asyncio.wait([task], timeout=0.25)
         except asyncio.CancelledError:

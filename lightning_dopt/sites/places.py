@@ -48,7 +48,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Machine:
-    """The memory of ``dopt host`` and ``dopt join`` in their folder."""
+    """The file in which ``dopt host`` and ``dopt join`` remember a machine's name and its run."""
 
     name: str
     store: str = field(repr=False)
@@ -97,7 +97,9 @@ def locate(text: str) -> Place:
     if word is not None:
         return Place.of(Invitation.parse(word))
     folder = Path(os.path.expanduser(check_url(text, "dopt")))
-    machine = None if "://" in text else Machine.read(folder)
+    if "://" in text:
+        return Place(text)
+    machine = Machine.read(folder)
     if machine is None:
         return Place(text)
     if machine.hosts:
@@ -123,8 +125,12 @@ def _word_in(text: str) -> str | None:
     if os.path.isfile(path):
         with open(path, "rb") as file:
             content = file.read(_LONGEST_FILE).decode(errors="replace").strip()
-        return content if content.startswith(PREFIX) else None
+        if content.startswith(PREFIX):
+            return content
+        return None
     if os.path.exists(path) or os.sep in text:
         return None
     is_cut_short = text.startswith(PREFIX) and text.isalnum()
-    return text if is_cut_short or _WORD.search(text) else None
+    if is_cut_short or _WORD.search(text):
+        return text
+    return None

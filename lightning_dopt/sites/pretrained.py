@@ -37,9 +37,14 @@ def resolve(name: str, stored: Sequence[str], lookups: Iterable[Lookup]) -> Tens
     Raises:
         ValueError: no lookup has these values.
     """
-    dtype, digest = getattr(torch, stored[0]), stored[1]
+    dtype_name, digest = stored
+    dtype = getattr(torch, dtype_name)
     for lookup in lookups:
-        if (given := lookup(name)) is not None and _digest(values := given.to("cpu", dtype)) == digest:
+        given = lookup(name)
+        if given is None:
+            continue
+        values = given.to("cpu", dtype)
+        if _digest(values) == digest:
             return values
     raise _lacking(f"{name!r} is missing or another")
 
@@ -66,7 +71,8 @@ def from_transformers(models: Sequence[Mapping[str, Any]], download: bool) -> Lo
         renamed = tuple(map(int, transformers.__version__.split(".")[:2])) >= (4, 56)
         options = {"dtype" if renamed else "torch_dtype": "auto", "local_files_only": not download}
         try:
-            with torch.random.fork_rng(devices=[]):  # new heads are drawn
+            # Loading initializes new heads at random, which must not move the generator of training.
+            with torch.random.fork_rng(devices=[]):
                 kind = getattr(transformers, about["class"])
                 return dict(kind.from_pretrained(about["name"], revision=about["revision"], **options).state_dict())
         except (OSError, ValueError, RuntimeError, TypeError, AttributeError) as error:
@@ -75,9 +81,14 @@ def from_transformers(models: Sequence[Mapping[str, Any]], download: bool) -> Lo
             raise _lacking(f"{about['name']} cannot be loaded") from error
 
     def lookup(name: str) -> Tensor | None:
+        is_adapter = "lora_" in name or "modules_to_save" in name
+        if is_adapter:
+            return None
         for number, about in enumerate(models):
-            if name.startswith(about["prefix"]) and not any(part in name for part in ("lora_", "modules_to_save")):
-                return weights(number).get(name.removeprefix(about["prefix"]).replace(".base_layer.", "."))
+            if name.startswith(about["prefix"]):
+                # peft moves the weights of an adapted layer into its `base_layer`.
+                original_name = name.removeprefix(about["prefix"]).replace(".base_layer.", ".")
+                return weights(number).get(original_name)
         return None
 
     return lookup

@@ -1,4 +1,4 @@
-"""The combined change of a closed round: from all its offers, or from means of pieces that sites compute in turns."""
+"""The combined change of a closed round: from all its offers, or from means of pieces that sites compute for each other."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from typing import IO
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
+
 from . import anchors, closing, log, snapshots, trees
 from .client import DamagedError, each
-from .closer import Member, Messages
 from .closing import Timing
+from .fragments import LARGEST, Fragment, Piece
 from .joining import Reminder
-from .layout import LARGEST, Fragment, Piece, Round
+from .layout import Round
 from .log import Offer, Record, at, read_record
+from .member import Member, Messages
 from .snapshots import DOWNLOADS
 
 
@@ -36,8 +39,12 @@ class Result:
         self, member: Member, due: Round, record: Record, messages: Messages, reads_only: bool = False
     ) -> None:
         self.reads_only = reads_only
-        self.member, self.client, self.record, self.messages = member, member.client, record, messages
-        self.round, self.pieces = due, due.pieces
+        self.member = member
+        self.client = member.client
+        self.record = record
+        self.messages = messages
+        self.round = due
+        self.pieces = due.pieces
         self.directions: dict[Fragment, Tensor] = {}
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
@@ -62,106 +69,135 @@ class Result:
         if self.record.means:
             await self._from_means()
         else:
-            downloads = DOWNLOADS // 2 if self.pieces[0].nbytes > LARGEST / 2 else DOWNLOADS
+            downloads = DOWNLOADS
+            if self.pieces[0].nbytes > LARGEST / 2:
+                downloads //= 2
+            # Each piece takes one download for each offer.
             at_once = min(len(self.pieces), max(1, downloads // len(self.record.counted)))
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
     async def _model_of(self, offer: Offer) -> list[IO[bytes] | None]:
         """Return the files with the model of a site that returns from training alone."""
-        if offer.site == self.member.site and (blobs := self.member.returned_models.get(offer.model)):
+        blobs = self.member.returned_models.get(offer.model)
+        if offer.site == self.member.site and blobs:
             return [blob.file for blob in blobs]
         return await snapshots.download(self.client, at(log.ALONE, offer.model, offer.site))
 
-    async def apply(self, held: Mapping[Fragment, anchors.Anchor]) -> None:
+    async def apply(self, shared: Mapping[Fragment, anchors.Anchor]) -> None:
         """Take the outer steps, and free :attr:`directions`. Then average with the model of a site that returns."""
         record = self.record
 
         def step(fragment: Fragment) -> None:
-            held[fragment].step(self.directions.pop(fragment), record.is_tail, record.is_written, record.replicas)
-            fragment.pieces[0].release()
+            shared[fragment].step(self.directions.pop(fragment), record.is_tail, record.is_written, record.replicas)
+            fragment.release_memory()
 
         for fragment in list(self.directions):
             await asyncio.to_thread(step, fragment)
         if record.merged is not None:
-            for anchor, file in zip(held.values(), self._returned_model, strict=True):
+            for anchor, file in zip(shared.values(), self._returned_model, strict=True):
                 assert file is not None
                 with file:
                     await asyncio.to_thread(anchor.average_with, file, record.merged.share)
 
     def _done(self, piece: Piece) -> None:
-        """Free the messages of a piece, as the result takes memory only where it has been written."""
+        """Free the messages of a combined piece. Their memory shrinks as that of :attr:`directions` is filled."""
         del self._missing[piece.number]
         for known in self.messages.values():
             known.pop(piece.number, None)
         piece.release()
 
-    def _place(self, piece: Piece) -> Tensor:
+    def _direction_of(self, piece: Piece) -> Tensor:
         return self.directions[piece.fragment][piece.start : piece.stop]
 
     async def _message(self, offer: Offer, piece: Piece) -> Tensor:
-        known = self.messages.get((offer.site, offer.step))
-        return known[piece.number] if known and piece.number in known else await self.member.message(offer, piece)
+        known = self.messages.get(offer.key, {})
+        if piece.number in known:
+            return known[piece.number]
+        return await self.member.message(offer, piece)
 
     async def _from_offers(self, piece: Piece) -> None:
-        counted, found = self.record.counted, {}
+        counted = self.record.counted
+        found = {}
 
         async def read(index: int) -> None:
             found[index] = await self._message(counted[index], piece)
 
         await each(read, range(len(counted)), min(DOWNLOADS, len(counted)))
         async with self._combining:
-            values = piece.zeros()  # a thread that outlives a cancelled call must not write to the result
-            await asyncio.to_thread(anchors.combine, piece, [(o, found.pop(k)) for k, o in enumerate(counted)], values)
-            self._place(piece).copy_(values)
+            # The thread gets a tensor of its own: if it outlives a cancelled call, it must not write to the result.
+            values = piece.zeros()
+            # All sites add the messages in the record's order, and so get the same bits.
+            ordered = [(offer, found.pop(index)) for index, offer in enumerate(counted)]
+            await asyncio.to_thread(anchors.combine, piece, ordered, values)
+            del ordered
+            self._direction_of(piece).copy_(values)
             del values
         self._done(piece)
 
     # ------------------------------------------------------------------ means
 
     async def _from_means(self) -> None:
+        """Read the means of all pieces. Compute those that fall to this site, and those that others fail to deliver."""
         record = self.record
-        numbers = frozenset(o.number for o in record.counted if o.step == record.step) or frozenset([-1])
-        index = closing.order(record.step, numbers).get(self.member.number)
-        places = {
-            piece.number: len(numbers) if index is None else (index - k) % len(numbers)
-            for k, piece in enumerate(self.pieces)
-        }
-        timing = Timing.of(record.step_seconds * self.round.period, len(numbers), None)
-        overdue, wait = self._slowest(len(numbers)) + timing.turn, Reminder(self.client.warn)
-        overdue = 0.0 if self.reads_only else overdue
-        work: asyncio.Future[None] | None = None
+        averagers = frozenset(offer.number for offer in record.counted if offer.step == record.step)
+        sites = max(len(averagers), 1)
+        head_starts = self._head_starts(averagers)
+        timing = Timing.of(record.step_seconds * self.round.period, sites, None)
+        # The seconds after which the next site takes a piece over.
+        overdue = 0.0
+        if not self.reads_only:
+            overdue = self._averaging_seconds(sites) + timing.head_start
+        wait = Reminder(self.client.warn)
+        averaging: asyncio.Future[None] | None = None
         try:
             while True:
                 names = await self.client.names(at("means", record.step))
                 ready = [piece for number, piece in self._missing.items() if str(number) in names]
-                if 2 * len(names) >= len(self.pieces):  # the others should take about as long
-                    overdue = min(overdue, 1.2 * wait.waited + timing.turn)
-                if work is not None and work.done():
-                    work.result()
-                    work = None
-                mine = [p for n, p in self._missing.items() if wait.waited >= overdue * closing.turns(places[n])]
-                if work is None and (mine := [piece for piece in mine if piece not in ready]):
-                    work = asyncio.ensure_future(each(self._average, mine, 1))
+                # Once half of the means exist, the others should take about as long.
+                if 2 * len(names) >= len(self.pieces):
+                    overdue = min(overdue, 1.2 * wait.waited + timing.head_start)
+
+                if averaging is not None and averaging.done():
+                    averaging.result()  # raises its error
+                    averaging = None
+                if averaging is None:
+                    absent = [piece for piece in self._missing.values() if piece not in ready]
+                    own = [piece for piece in absent if wait.waited >= overdue * head_starts[piece.number]]
+                    if own:
+                        averaging = asyncio.ensure_future(each(self._average, own, 1))
+
                 await each(self._read_mean, ready, min(DOWNLOADS, len(ready)))
                 if not self._missing:
                     return
                 if wait.waited > 2 * overdue:
                     wait.remind(f"{len(self._missing)} means of step {record.step}")
-                    await self._is_over(next(iter(self._missing.values())))
+                    await self._read_if_over(next(iter(self._missing.values())))
                 pause = timing.pause(wait.waited)
-                await (self.client.store.changed(pause) if work is None else asyncio.wait([work], timeout=pause))
+                if averaging is None:
+                    await self.client.store.changed(pause)
+                else:
+                    await asyncio.wait([averaging], timeout=pause)
         finally:
-            if work is not None:
-                work.cancel()
+            if averaging is not None:
+                averaging.cancel()
 
-    def _slowest(self, sites: int) -> float:
+    def _head_starts(self, averagers: frozenset[int]) -> dict[int, float]:
+        """Return for each piece how many head starts this site gives to others; 0 for the pieces that fall to it."""
+        sites = max(len(averagers), 1)
+        place = closing.order(self.record.step, averagers).get(self.member.number)
+        if place is None:
+            return {piece.number: closing.head_starts(sites) for piece in self.pieces}
+        # The order rotates from piece to piece, which spreads the work evenly.
+        return {piece.number: closing.head_starts((place - index) % sites) for index, piece in enumerate(self.pieces)}
+
+    def _averaging_seconds(self, sites: int) -> float:
         """Estimate the seconds for a site to average its pieces, if it downloads no faster than sites upload."""
         rate = median([offer.upload for offer in self.record.counted if offer.upload] or [1e6])
         piece = max(self.pieces, key=lambda piece: piece.nbytes)
         return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
 
-    async def _is_over(self, piece: Piece) -> bool:
+    async def _read_if_over(self, piece: Piece) -> bool:
         """Return whether the next round has closed, and read the mean of a piece if so.
 
         All means existed then. A site that has slept must not create one again, from offers that may be deleted.
@@ -180,53 +216,64 @@ class Result:
         """Create the mean of a piece, without bad messages. If two sites do, the first wins, and all read its bytes."""
         if piece.number not in self._missing:
             return
-        counted, step = self.record.counted, self.record.step
-        found: dict[int, tuple[Tensor, float]] = {}
+        counted = self.record.counted
+        step = self.record.step
+        # All three are by the index of the offer.
+        messages: dict[int, Tensor] = {}
+        norms: dict[int, float] = {}
         problems: dict[int, str] = {}
 
         async def read(index: int) -> None:
+            offer = counted[index]
             try:
-                message = await self._message(counted[index], piece)
-                offer = counted[index]
+                message = await self._message(offer, piece)
                 square = await asyncio.to_thread(anchors.measured, piece.of(offer), message, offer.step)
             except DamagedError:
                 problems[index] = log.DAMAGED
                 return
             if math.isfinite(square):
-                found[index] = message, math.sqrt(square)
+                messages[index] = message
+                norms[index] = math.sqrt(square)
             else:
                 problems[index] = log.NOT_FINITE
 
         await each(read, range(len(counted)), min(2 * DOWNLOADS, len(counted)))
-        if await self._is_over(piece):
+        if await self._read_if_over(piece):
             return
-        problems |= dict.fromkeys(self._outsized(piece, {k: found[k][1] for k in sorted(found)}), log.OUTSIZED)
-        good = [(counted[k], found[k][0]) for k in sorted(found) if k not in problems]
-        left_out = {counted[k].site: problems[k] for k in sorted(problems)}
+        problems |= dict.fromkeys(self._outsized(piece, norms), log.OUTSIZED)
+        good = [(counted[index], messages[index]) for index in sorted(messages) if index not in problems]
+        left_out = {counted[index].site: problems[index] for index in sorted(problems)}
+        content = await asyncio.to_thread(self._encode_mean, piece, good, left_out)
+        if not self.reads_only:
+            content = await self.client.decide(at("means", step, piece.number), content)
+        self._use_mean(piece, content)
 
-        def mean() -> bytes:
-            values = piece.zeros()
-            if good:
-                anchors.combine(piece, good, values, 1.0 / sum(offer.weight for offer, _ in good) if problems else 1.0)
-            elif piece.fragment.buffers:
-                values.fill_(math.nan)  # leaves them as they are
-            return trees.pack({"mean": piece.encode(values, step, 0, mean=True), "left_out": left_out})
-
-        content = await asyncio.to_thread(mean)
-        self._use_mean(
-            piece, content if self.reads_only else await self.client.decide(at("means", step, piece.number), content)
-        )
+    def _encode_mean(self, piece: Piece, good: list[tuple[Offer, Tensor]], left_out: dict[str, str]) -> bytes:
+        values = piece.zeros()
+        if good:
+            scale = 1.0
+            # The remaining weights must add up to one again.
+            if left_out:
+                scale /= sum(offer.weight for offer, _ in good)
+            anchors.combine(piece, good, values, scale)
+        elif piece.fragment.buffers:
+            # Buffers are sent as values, and the outer step ignores those that are not finite.
+            values.fill_(math.nan)
+        return trees.pack({"mean": piece.encode(values, self.record.step, 0, mean=True), "left_out": left_out})
 
     def _outsized(self, piece: Piece, norms: dict[int, float]) -> list[int]:
         """Find the messages that are large for this piece, and larger than the norm in their offer suggests.
 
         The closer has checked that norm. A site with data of its own may rightly change one piece more than others do.
         """
-        counted, period = self.record.counted, self.round.period
-        share = math.sqrt((piece.stop - piece.start) / sum(p.stop - p.start for p in self.pieces))
-        large = closing.outsized(list(norms.values()), [min(counted[k].steps, period) for k in norms])
+        counted = self.record.counted
+        period = self.round.period
+        large = closing.outsized(list(norms.values()), [min(counted[index].steps, period) for index in norms])
+        suspects = [index for index, is_large in zip(norms, large, strict=True) if is_large]
+        # A change that is spread evenly has this part of its norm in the piece. No piece has more than all of it.
+        share = math.sqrt(piece.numel / sum(other.numel for other in self.pieces))
         limit = min(closing.NORM_LIMIT * share, 1.001)
-        return [k for k, bad in zip(norms, large, strict=True) if bad and norms[k] > limit * counted[k].norm]
+        return [index for index in suspects if norms[index] > limit * counted[index].norm]
 
     async def _read_mean(self, piece: Piece) -> None:
         content = await self.client.read_expected(at("means", self.record.step, piece.number))
@@ -234,8 +281,10 @@ class Result:
             self._use_mean(piece, content)
 
     def _use_mean(self, piece: Piece, content: bytes) -> None:
-        if piece.number in self._missing:
-            mean = trees.unpack(content)
-            piece.decode_add(mean["mean"], self.record.step, self._place(piece).zero_(), 1.0, mean=True)
-            self.left_out |= mean["left_out"]
-            self._done(piece)
+        if piece.number not in self._missing:
+            return
+        mean = trees.unpack(content)
+        with phase("decode"):
+            piece.decode_add(mean["mean"], self.record.step, self._direction_of(piece).zero_(), 1.0, mean=True)
+        self.left_out |= mean["left_out"]
+        self._done(piece)

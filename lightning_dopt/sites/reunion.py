@@ -1,4 +1,4 @@
-"""The way back into the run of a site that trains alone. It runs in the background, while the site goes on training.
+"""The way back into the run of a site that trains alone. It runs in the background, while the site continues to train.
 
 The site catches up, uploads its model, and makes an offer that names it. The record that takes this offer tells all sites to
 average the two models and their outer momenta, each weighted by the samples that only it has seen.
@@ -17,6 +17,7 @@ from .client import now
 from .history import History
 from .log import Offer, Record, at
 from .sender import Sender
+from .steps import StepCounter
 
 FARTHEST = 1000
 """Steps. If both sides have trained apart for longer, their models are not averaged: the side with fewer samples is dropped."""
@@ -32,7 +33,9 @@ def share_of(apart: Apart, step: int, head: Record) -> tuple[float, str]:
     if min(step, head.reached) - apart.step <= FARTHEST:
         return apart.samples / (apart.samples + others), ""
     reason = f"both sides have trained apart for more than {FARTHEST:,} steps, and the one with fewer samples gives way"
-    return float(apart.samples > others), reason
+    if apart.samples > others:
+        return 1.0, reason
+    return 0.0, reason
 
 
 class Reunion:
@@ -41,14 +44,16 @@ class Reunion:
     Args:
         alone: The site's own rounds.
         sender: Sender of the site.
-        step: Returns the step that the site has reached.
-        end: Returns the step at which it ends.
+        counter: The steps of the site, which continue meanwhile.
     """
 
-    def __init__(self, alone: Alone, sender: Sender, step: Callable[[], int], end: Callable[[], float]) -> None:
-        self.alone, self.sender, self.step, self.end = alone, sender, step, end
+    def __init__(self, alone: Alone, sender: Sender, counter: StepCounter) -> None:
+        self.alone = alone
+        self.sender = sender
+        self.counter = counter
         self.history: History = sender.history
-        self.member, self.client = sender.member, sender.client
+        self.member = sender.member
+        self.client = sender.client
         self._began = now()
 
     async def run(self, unfinished: Awaitable[object] | None) -> None:
@@ -66,22 +71,25 @@ class Reunion:
         """Return ``False`` if the link has failed again meanwhile, so that the site has a newer model to bring."""
         self.sender.pace.falls_behind()
         await self.history.catch_up()
-        alone, head = self.alone, self.history.head
+        alone = self.alone
+        head = self.history.head
         if self._is_over(head):
             self._say_dropped("the run has ended meanwhile")
             return True
-        share, reason = share_of(alone.apart, self.step(), head)
+        share, reason = share_of(alone.apart, self.counter.step, head)
         if share and self._takes_too_long():
-            share, reason = 0.0, "its model would take longer to upload than it has trained alone"
+            share = 0.0
+            reason = "its model would take longer to upload than it has trained alone"
         if not share:
             self._say_dropped(reason)
-            if self.step() > self.history.round.following:  # else it would wait for the run to get to its step
+            # An offer without a model moves the run to this site's step. The site would have to wait for it otherwise.
+            if self.counter.step > self.history.round.following:
                 await self._offer(Offer(self.member.site, self.member.options.name, 0, returns=True), lambda: False)
             return True
         return await self._bring_model()
 
     def _is_over(self, head: Record) -> bool:
-        return self.history.stopped or (head.last and head.reached >= self.end())
+        return self.history.stopped or (head.last and head.reached >= self.counter.end)
 
     def _takes_too_long(self) -> bool:
         """Return whether the site would lose more by returning than by giving up: what it trains during the upload is lost."""
@@ -89,27 +97,33 @@ class Reunion:
         return nbytes > IN_MEMORY and nbytes * self.sender.pace.byte_seconds > now() - self._began
 
     async def _bring_model(self) -> bool:
-        alone, member = self.alone, self.member
+        """Upload the site's model and offer it. Return ``False`` if it has become stale meanwhile; see :data:`STALE`."""
+        alone = self.alone
+        member = self.member
         async with alone.stepping:
             blobs = await snapshots.blobs_of(alone.anchors.values(), self.client.warn)
-            samples, unheard = alone.apart.samples, alone.unheard
+            samples = alone.apart.samples
+            samples_cut_off = alone.samples_cut_off
         # A second attempt must not replace a model that a record may name.
         model = max([self.history.head.step, *(step + 1 for step in member.returned_models)])
         member.returned_models = {model: blobs}
-        index, folder = at(log.ALONE, model, member.site), at(log.ALONE_PARTS, model, member.site)
+        index = at(log.ALONE, model, member.site)
+        folder = at(log.ALONE_PARTS, model, member.site)
         await snapshots.write_blobs(self.client, index, folder, blobs, closes=False)
 
         def is_stale() -> bool:
-            return alone.unheard - unheard > STALE * samples
+            return alone.samples_cut_off - samples_cut_off > STALE * samples
 
         offer = Offer(member.site, member.options.name, 0, returns=True, model=model, samples_alone=samples)
         await self._offer(offer, is_stale)
+        # This frees the blobs, but keeps the step for the next attempt.
         member.returned_models = {model: []}
         return not is_stale()
 
     async def _offer(self, offer: Offer, is_stale: Callable[[], bool]) -> None:
         """Make the offer in each round, until a record takes it."""
-        history, site = self.history, self.member.site
+        history = self.history
+        site = self.member.site
         while True:
             await history.catch_up()
             head = history.head
@@ -118,11 +132,11 @@ class Reunion:
                 return
             if is_stale():
                 return
-            share, reason = share_of(replace(self.alone.apart, samples=offer.samples_alone), self.step(), head)
+            share, reason = share_of(replace(self.alone.apart, samples=offer.samples_alone), self.counter.step, head)
             present = replace(
                 offer,
                 step=history.round.step,
-                reached=self.step(),
+                reached=self.counter.step,
                 share=share,
                 samples_alone=offer.samples_alone if share else 0.0,
                 parent=head.digest,
@@ -146,5 +160,5 @@ class Reunion:
     def _say_dropped(self, reason: str) -> None:
         if reason and self.alone.apart.samples > 0.0:
             self.sender.standing.dropped_alone += self.alone.apart.samples
-            steps = self.step() - self.alone.apart.step
+            steps = self.counter.step - self.alone.apart.step
             self.client.warn(f"is back, and takes the run's model; its {steps:,} steps alone are dropped: {reason}")

@@ -6,27 +6,40 @@ import asyncio
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
+
 from . import log, snapshots, trees
 from .client import each, now
-from .closer import Closer, Messages
-from .layout import Fragment, Round
+from .closer import Closer
+from .closing import Timing
+from .fragments import Fragment
+from .layout import Round
 from .log import Offer, Record, at, read_record, to_json
+from .member import Messages
 from .pace import Pace
 from .results import Result
 from .standing import Standing
 
-Outcome = tuple[Record, Result | None]
-"""The record of a round, and its result unless a snapshot has taken its place."""
+REWRITES = 2
+"""Times that a site uploads a piece again which the store has cut or dropped."""
 
 
-def leads_on(outcome: Outcome, site: str) -> bool:
-    """Return whether a site can take part in the next round before it has applied this one."""
-    record, result = outcome
-    changes_more = record.is_written or bool(record.returned) or record.stopped
-    return result is not None and site in record.on_time and not changes_more
+class Outcome(NamedTuple):
+    """A round that has closed."""
+
+    record: Record
+    result: Result | None
+    """``None`` if its pieces cannot be read, and a snapshot takes their place."""
+
+    def allows_offer_ahead(self, site: str) -> bool:
+        """Return whether a site can take part in the next round before it has applied this one."""
+        record = self.record
+        is_ordinary = not (record.is_written or record.returned or record.stopped)
+        return is_ordinary and self.result is not None and site in record.on_time
 
 
 class Sender:
@@ -38,8 +51,11 @@ class Sender:
     """
 
     def __init__(self, pace: Pace, standing: Standing) -> None:
-        self.pace, self.standing, self.history = pace, standing, pace.history
-        self.member, self.client = pace.member, pace.client
+        self.pace = pace
+        self.standing = standing
+        self.history = pace.history
+        self.member = pace.member
+        self.client = pace.client
         self.payload = 0
         """Bytes of the messages that this site has encoded."""
         self._upload: asyncio.Future[None] | None = None
@@ -47,15 +63,17 @@ class Sender:
     async def round_after(
         self, earlier: asyncio.Future[Outcome | None], offer: Offer, live: dict[Fragment, Tensor], last: float
     ) -> Outcome | None:
-        """Take an offer that was made ahead through the round after an ``earlier`` one, whose record may change its step and bits.
+        """Wait for an ``earlier`` round, and then take an offer that was made ahead through the next one.
+
+        The earlier record may change the step and the bits of the offer.
 
         Returns:
             ``None`` if the site has to apply the earlier round first, or if this one comes after the step ``last``.
         """
         outcome = await earlier
-        if outcome is None or not leads_on(outcome, offer.site):
+        if outcome is None or not outcome.allows_offer_ahead(offer.site):
             return None
-        parent = outcome[0]
+        parent = outcome.record
         due = self.member.layout.round_after(parent)
         if due.step > last:
             return None
@@ -72,43 +90,58 @@ class Sender:
             offer: This site's offer.
             live: The values of the round's fragments. It is emptied.
             parent: The record before this round; ``None`` means the last that this site has applied.
-            is_early: Whether the other sites may need a whole turn to get to this round.
+            is_early: Whether the other sites may still have to take all steps before this round.
         """
         parent = parent or self.history.head
-        client, messages, due = self.client, Messages(), self.member.layout.round_after(parent)
-        began, on_link = now(), self.member.link.seconds
-        record = await read_record(client, offer.step)
-        too_old = record is not None and await self._is_too_old(record)
-        busy = self._upload is not None and not self._upload.done()  # a second upload would make both too late
-        if offer.samples and (too_old or busy):
+        due = self.member.layout.round_after(parent)
+        began = now()
+        link_seconds_before = self.member.link.seconds
+
+        # If the record exists already, this site is late.
+        record = await read_record(self.client, offer.step)
+        is_too_old = record is not None and await self._is_too_old(record)
+        # A second upload would make both too late.
+        is_uploading = self._upload is not None and not self._upload.done()
+        if offer.samples and (is_too_old or is_uploading):
             self.standing.drop(offer.samples)
             offer = replace(offer, samples=0.0)
+
+        messages = Messages()
+        pieces: dict[int, Tensor] = {}
         if offer.samples:
-            encoding = now()
-            offer, messages[offer.site, offer.step] = await asyncio.to_thread(self._encode, offer, due, live)
-            self.pace.encoding = now() - encoding
+            encoding_began = now()
+            offer, pieces = await asyncio.to_thread(self._encode, offer, due, live)
+            messages[offer.key] = pieces
+            self.pace.encoding = now() - encoding_began
+        # This frees the copies of the weights before the long wait.
         live.clear()
         self.standing.offered(offer)
-        pieces = messages.get((offer.site, offer.step), {})
-        self.payload += sum(map(len, pieces.values()))
-        if too_old:
-            assert record is not None
-            return record, await self.history.result(record, messages, parent)
-        uploaded = self.pace.tasks.spawn(self._offer(offer, dict(pieces), messages))  # the result empties its own
-        self._upload = uploaded if pieces else self._upload
+        nbytes = sum(map(len, pieces.values()))
+        self.payload += nbytes
+
         if record is not None:
-            return record, await self.history.result(record, messages, parent)
-        sent = sum(map(len, pieces.values()))
-        timing = self.pace.timing()
-        if is_early:
-            timing = replace(timing, grace=timing.grace + timing.round)
-        closer = Closer(self.member, parent, offer, messages, timing, self.pace.heartbeats)
+            if not is_too_old:
+                self._start_upload(offer, pieces, messages)
+            return Outcome(record, await self.history.result(record, messages, parent))
+
+        uploaded = self._start_upload(offer, pieces, messages)
+        closer = Closer(self.member, parent, offer, messages, self._timing(is_early), self.pace.heartbeats)
         record = await closer.record(uploaded)
         result = await self.history.result(record, messages, parent)
-        if sent and offer.site in record.on_time and record.merged is None and not offer.written:
+
+        # Written weights and the model of a returning site are larger than the messages of later rounds will be.
+        is_typical = offer.site in record.on_time and record.merged is None and not offer.written
+        if nbytes and is_typical:
             seconds = now() - began - closer.idle
-            self.pace.travelled(seconds, self.member.link.seconds - on_link, sent, 1 if offer.signs else 4)
-        return record, result
+            on_link = self.member.link.seconds - link_seconds_before
+            self.pace.travelled(seconds, on_link, nbytes, bits=1 if offer.signs else 4)
+        return Outcome(record, result)
+
+    def _timing(self, is_early: bool) -> Timing:
+        timing = self.pace.timing()
+        if is_early:
+            return replace(timing, grace=timing.grace + timing.round)
+        return timing
 
     async def _is_too_old(self, record: Record) -> bool:
         """Return whether the next round of the same fragments has closed too. A late offer counts only in that."""
@@ -128,6 +161,7 @@ class Sender:
             self._upload.cancel()
 
     def _encode(self, offer: Offer, due: Round, live: Mapping[Fragment, Tensor]) -> tuple[Offer, dict[int, Tensor]]:
+        """Return the offer with its norm or its problem, and its messages by piece. Runs in a worker thread."""
         messages: dict[int, Tensor] = {}
         total = 0.0
         for fragment, flat in live.items():
@@ -141,40 +175,67 @@ class Sender:
             return replace(offer, problem=log.NOT_FINITE), {}
         return replace(offer, norm=math.sqrt(total)), messages
 
-    async def _offer(self, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> None:
-        folder, lengths = at("data", offer.step, offer.site), {}
-        keys = {f"{folder}/{number}": number for number in pieces}
-        count = self.client.progress(f"uploads its change for step {offer.step}", sum(map(len, pieces.values())))
-
-        async def upload(key: str) -> None:
-            with self.member.link.during():
-                lengths[key] = await self.client.write(key, trees.pack(pieces[keys[key]]))
-            count(lengths[key])
-
-        async def check() -> None:
-            """As the closer, this site does not download its own pieces. It must not name ones that no other can read."""
-            if self.pace.is_alone:  # the run may have moved on, and deleted them
-                return
-            for last in (False, False, True) if lengths else ():
-                if not (unsound := await self.client.unsound(folder, lengths)):
-                    return
-                await each(upload, () if last else unsound, snapshots.UPLOADS)
-            if lengths:
-                messages.pop((offer.site, offer.step), None)
-
-        async def write_offer(content: bytes) -> None:
-            began = now()
-            await self.client.write(at("offers", offer.step, offer.site), content)
-            self.pace.requests.append(now() - began)
-
-        began = now()
-        await each(upload, keys, min(snapshots.UPLOADS, len(pieces)))  # before the offer, which says that they exist
+    def _start_upload(self, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> asyncio.Future[None]:
+        # The upload gets a dictionary of its own, since the result removes each piece that it has combined.
+        upload = _OfferUpload(self.pace, offer, dict(pieces), messages)
+        uploaded = self.pace.tasks.spawn(upload.run())
         if pieces:
-            nbytes = sum(map(len, pieces.values()))
+            self._upload = uploaded
+        return uploaded
+
+
+class _OfferUpload:
+    """The upload of one offer with its pieces."""
+
+    def __init__(self, pace: Pace, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> None:
+        self.pace = pace
+        self.client = pace.client
+        self.offer = offer
+        self.pieces = pieces
+        self.messages = messages
+        self._folder = at("data", offer.step, offer.site)
+        self._numbers = {f"{self._folder}/{number}": number for number in pieces}
+        self._lengths: dict[str, int] = {}
+        """The lengths of the objects that have been written, by key."""
+        self._nbytes = sum(map(len, pieces.values()))
+        self._count_bytes = self.client.progress(f"uploads its change for step {offer.step}", self._nbytes)
+
+    async def run(self) -> None:
+        pace = self.pace
+        began = now()
+        # The pieces come first, since the offer says that they exist.
+        await each(self._write_piece, self._numbers, min(snapshots.UPLOADS, len(self.pieces)))
+        if self.pieces:
             seconds = max(now() - began, 1e-6)
-            self.pace.upload_rate = nbytes / seconds
-            self.pace.uploads.append((nbytes, seconds))
-        content = to_json(replace(offer, upload=self.pace.upload_rate).plain())
-        await asyncio.gather(write_offer(content), check())
-        pieces.clear()
-        self.pace.offered = max(self.pace.offered, offer.step)
+            pace.upload_rate = self._nbytes / seconds
+            pace.uploads.append((self._nbytes, seconds))
+        content = to_json(replace(self.offer, upload=pace.upload_rate).plain())
+        await asyncio.gather(self._write_offer(content), self._verify_pieces())
+        self.pieces.clear()
+        pace.offered = max(pace.offered, self.offer.step)
+
+    async def _write_piece(self, key: str) -> None:
+        with self.pace.member.link.during():
+            with phase("send"):
+                content = trees.pack(self.pieces[self._numbers[key]])
+            self._lengths[key] = await self.client.write(key, content)
+        self._count_bytes(self._lengths[key])
+
+    async def _write_offer(self, content: bytes) -> None:
+        began = now()
+        await self.client.write(at("offers", self.offer.step, self.offer.site), content)
+        self.pace.requests.append(now() - began)
+
+    async def _verify_pieces(self) -> None:
+        """Check that the store has all pieces. As the closer, this site would count them without reading them back."""
+        # During an outage the run may have moved on, and deleted them.
+        if self.pace.is_alone or not self._lengths:
+            return
+        for attempt in range(REWRITES + 1):
+            incomplete = await self.client.incomplete(self._folder, self._lengths)
+            if not incomplete:
+                return
+            if attempt < REWRITES:
+                await each(self._write_piece, incomplete, snapshots.UPLOADS)
+        # Without its own messages the site has to download them, and finds them damaged as all others do.
+        self.messages.pop(self.offer.key, None)

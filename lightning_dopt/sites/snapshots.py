@@ -17,7 +17,8 @@ from lightning_dopt_command import as_refusal
 from . import trees
 from .anchors import IN_MEMORY, Anchor
 from .client import Client, DamagedError, each
-from .layout import LARGEST, Layout
+from .fragments import LARGEST
+from .layout import Layout
 from .log import ALONE, ALONE_PARTS, CONSTANTS, SITE, Record, at, read_record, step_of, steps_in, to_json
 from .pretrained import Lookup, nothing
 
@@ -34,7 +35,8 @@ class Blob:
     """
 
     def __init__(self, size: int, warn: Callable[[str], None]) -> None:
-        self.size, self.digest = size, ""
+        self.size = size
+        self.digest = ""
         self.file: IO[bytes] = io.BytesIO()
         if size > IN_MEMORY:
             folder = tempfile.gettempdir()
@@ -69,13 +71,18 @@ async def blobs_of(anchors: Iterable[Anchor], warn: Callable[[str], None], looku
 
 
 async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[Blob], closes: bool = True) -> None:
-    """Write blobs in parts below ``folder``, and their index once the store is known to have all. Usually ``closes`` them.
+    """Write blobs in parts below ``folder``, and their index once the store is known to have all.
+
+    The files of the blobs are closed afterwards, unless ``closes`` is false.
 
     Raises:
         TimeoutError: the store keeps cutting or dropping parts.
     """
     starts = [range(0, blob.size, LARGEST) for blob in blobs]
-    parts = {f"{folder}/{k}.{start // LARGEST}": (k, start) for k, row in enumerate(starts) for start in row}
+    parts = {}
+    for number, blob_starts in enumerate(starts):
+        for part, start in enumerate(blob_starts):
+            parts[f"{folder}/{number}.{part}"] = number, start
     lengths: dict[str, int] = {}
     count = client.progress(f"uploads {index.rpartition('/')[0]}", sum(blob.size for blob in blobs))
 
@@ -88,15 +95,16 @@ async def write_blobs(client: Client, index: str, folder: str, blobs: Sequence[B
     try:
         await each(write, parts, UPLOADS)
         slept = 0.0
-        while unsound := await client.unsound(folder, lengths):
+        while incomplete := await client.incomplete(folder, lengths):
             if slept > client.timeout:
                 raise as_refusal(
                     TimeoutError(
-                        f"{client.store.url}: gave up on {unsound[0]}: the store does not keep it; is it full?"
+                        f"{client.store.url}: gave up on {incomplete[0]}: the store does not keep it; is it full?"
                     )
                 )
-            await each(write, unsound, UPLOADS)
-            await asyncio.sleep(pause := min(0.2 + slept, 60.0))
+            await each(write, incomplete, UPLOADS)
+            pause = min(0.2 + slept, 60.0)
+            await asyncio.sleep(pause)
             slept += pause
     finally:
         if closes:
@@ -113,10 +121,18 @@ async def download(client: Client, index: str, known: Sequence[str] = ()) -> lis
         DamagedError: a part is missing or damaged.
     """
     listed = json.loads(await needed(client, index))
-    counts = {k: count for k, count in enumerate(listed["parts"]) if listed["sha256"][k] not in known[k : k + 1]}
-    count = client.progress(f"downloads {index.rpartition('/')[0]}", sum(counts.values()) * LARGEST)
+    part_counts = {}
+    for number, parts in enumerate(listed["parts"]):
+        is_known = number < len(known) and known[number] == listed["sha256"][number]
+        if not is_known:
+            part_counts[number] = parts
+    count = client.progress(f"downloads {index.rpartition('/')[0]}", sum(part_counts.values()) * LARGEST)
     with ExitStack() as stack:
-        files = {k: stack.enter_context(Blob(n * LARGEST, client.warn).file) for k, n in counts.items()}
+        files = {}
+        places = []
+        for number, parts in part_counts.items():
+            files[number] = stack.enter_context(Blob(parts * LARGEST, client.warn).file)
+            places += [(number, part) for part in range(parts)]
 
         async def read(place: tuple[int, int]) -> None:
             number, part = place
@@ -124,16 +140,21 @@ async def download(client: Client, index: str, known: Sequence[str] = ()) -> lis
             files[number].seek(part * LARGEST)
             count(files[number].write(content))
 
-        await each(read, [(k, part) for k, n in counts.items() for part in range(n)], DOWNLOADS)
+        await each(read, places, DOWNLOADS)
+        # The stack closes the files only after an error.
         stack.pop_all()
-    return [files.get(k) for k in range(len(listed["parts"]))]
+    return [files.get(number) for number in range(len(listed["parts"]))]
 
 
 @asynccontextmanager
 async def downloaded(client: Client, index: str, known: Sequence[str] = ()) -> AsyncIterator[list[IO[bytes] | None]]:
     """:func:`download`, for the time of a block."""
     with ExitStack() as stack:
-        yield [file and stack.enter_context(file) for file in await download(client, index, known)]
+        files = await download(client, index, known)
+        for file in files:
+            if file is not None:
+                stack.enter_context(file)
+        yield files
 
 
 async def needed(client: Client, key: str) -> bytes:
@@ -196,6 +217,11 @@ async def complete(client: Client, start: int) -> list[tuple[int, str]]:
     return sorted(found, reverse=True)
 
 
+async def exists_from(client: Client, start: int, step: int) -> bool:
+    """Return whether the run that began at ``start`` has a snapshot of ``step`` or a later one."""
+    return any(found >= step for found, _ in await complete(client, start))
+
+
 async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]) -> None:
     """Delete everything but the two newest snapshots, what replaying from the older one reads, and the records.
 
@@ -205,26 +231,30 @@ async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]
         client: Store client of this site.
         start: The step of the run's first record.
         layout: Layout of the model.
-        merges: The records that have brought the model of a returning site; those whose model is deleted are removed.
+        merges: The records that have brought the model of a returning site. Each is removed when its model is deleted.
     """
     steps = sorted({step for step, _ in await complete(client, start)})
     if len(steps) < 2:
         return
     older = steps[-2]
-    late = older + 1 - layout.period  # rounds after the snapshot count offers from before it
+    # Rounds after the snapshot may count late offers from before it.
+    late = older + 1 - layout.period
     if layout.fitted:
         record = await read_record(client, older, expected=True)
         if record is None:
             return
         earlier = layout.setting_after(record).earlier
         late = min(earlier[slot] for slot in layout.slots)
-    for kind, kept in (("snapshots", older), ("parts", older), ("means", older + 1), ("offers", late), ("data", late)):
+    # An index is deleted before the parts that it names, and an offer before its pieces.
+    first_kept = {"snapshots": older, "parts": older, "means": older + 1, "offers": late, "data": late}
+    for kind, kept in first_kept.items():
         names = await client.names(kind)
         old = {step for step in steps_in(names) if step < kept}
         await client.delete([f"{kind}/{name}" for name in names if step_of(name) in old])
     for record in [record for record in merges if record.step <= older]:
         merges.remove(record)
         assert record.merged is not None
-        place = record.merged.model, record.merged.site
-        parts = [f"{at(ALONE_PARTS, *place)}/{name}" for name in await client.names(at(ALONE_PARTS, *place))]
-        await client.delete([at(ALONE, *place), *parts])
+        offer = record.merged
+        folder = at(ALONE_PARTS, offer.model, offer.site)
+        parts = [f"{folder}/{name}" for name in await client.names(folder)]
+        await client.delete([at(ALONE, offer.model, offer.site), *parts])

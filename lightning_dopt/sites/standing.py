@@ -33,9 +33,14 @@ class Standing:
         self.dropped_alone = 0.0
         """Samples that the site has trained alone, and could not bring back."""
         self._open: dict[int, Offer] = {}
+        """The offers that a record may still count, by step."""
+        self.spoiled = False
+        """Whether the last sync has found weights that are not finite, and replaced them."""
         self.not_finite = 0
         """Offers in a row with weights that were not finite."""
-        self._in_a_row = self._twins = 0
+        self._misses_in_a_row = 0
+        self._twins = 0
+        """Counted offers that another start with this site's name has made since this one's first."""
         self._first: Offer | None = None
 
     def offered(self, offer: Offer) -> None:
@@ -44,7 +49,8 @@ class Standing:
         Raises:
             FloatingPointError: the site's weights have not been finite for several rounds.
         """
-        self._first = self._first or offer
+        if self._first is None:
+            self._first = offer
         if offer.samples:
             self._open[offer.step] = offer
         if not offer.returns:
@@ -56,36 +62,40 @@ class Standing:
         Raises:
             FloatingPointError: they have not been for several rounds.
         """
-        self.not_finite = 0 if finite else self.not_finite + 1
+        if finite:
+            self.not_finite = 0
+            return
+        self.not_finite += 1
         if self.not_finite >= MISSES:
             raise FloatingPointError(
                 f"site {name}, step {step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
                 "the run; check its data, precision and learning rate"
             )
 
-    def settle(self, result: Result) -> None:
-        """Read a record.
+    def on_applied(self, result: Result) -> None:
+        """Count what a round has done with this site's offers, and warn of any offer that it has left out.
 
         Raises:
             ValueError: another running site has the same name.
         """
-        record, first = result.record, self._first
+        record = result.record
+        first = self._first
         if first is None:
             return
         for offer in record.offers:
             own = offer.site == first.site
-            problem = offer.problem or result.left_out.get(offer.site, "")
-            if problem:
-                whose = "its change" if own else f"the change of site {offer.name}"
-                part = "" if offer.problem else "a part of "
-                self.warn(f"step {offer.step}: {part}{whose} is left out: {problem}")
+            change = "its change" if own else f"the change of site {offer.name}"
+            if offer.problem:
+                self.warn(f"step {offer.step}: {change} is left out: {offer.problem}")
+            elif offer.site in result.left_out:
+                self.warn(f"step {offer.step}: a part of {change} is left out: {result.left_out[offer.site]}")
             if own and offer.step in self._open:
-                self._close(offer.step, bool(offer.weight), offer.step < record.step)
+                self._close(offer.step, counted=bool(offer.weight), late=offer.step < record.step)
             elif not own and offer.number == first.number and offer.weight and offer.step > first.step:
                 self._twins += 1
         # A late offer counts only in the next round of its fragment.
         for step in [step for step in self._open if step <= result.round.earlier]:
-            self._close(step, False, True)
+            self._close(step, counted=False, late=True)
         if self._twins >= 2:
             raise RefusalError(
                 f"{OWNER}(name={first.name!r}): another running site has this name, and so the same data; give each its own name"
@@ -93,23 +103,32 @@ class Standing:
 
     def _close(self, step: int, counted: bool, late: bool) -> None:
         offer = self._open.pop(step)
-        if counted:
-            self.counted, self.late, self._in_a_row = self.counted + 1, self.late + late, 0
-        else:
+        if not counted:
             self.drop(offer.samples, late)
+            return
+        self.counted += 1
+        self._misses_in_a_row = 0
+        if late:
+            self.late += 1
 
     def drop(self, samples: float, late: bool = True) -> None:
         """Count training that no record includes."""
-        self.missed, self.dropped, self._in_a_row = self.missed + 1, self.dropped + samples, self._in_a_row + 1
-        # After 3, 6, 12, ... misses.
-        if self._in_a_row >= MISSES and (self._in_a_row // MISSES).bit_count() == 1 and not self._in_a_row % MISSES:
-            advice = "its uploads come too late; the run needs a longer grace or smaller messages"
-            if self.fitted:
-                advice = "its steps or its link are too slow even for long rounds"
-            self.warn(
-                f"none of its last {self._in_a_row} changes was counted, {self.dropped:.0f} samples are lost: "
-                f"{advice if late else 'they were left out'}"
-            )
+        self.missed += 1
+        self.dropped += samples
+        self._misses_in_a_row += 1
+        # The warning comes after 3, 6, 12, ... misses.
+        multiple, rest = divmod(self._misses_in_a_row, MISSES)
+        if rest or multiple.bit_count() != 1:
+            return
+        if not late:
+            reason = "they were left out"
+        elif self.fitted:
+            reason = "its steps or its link are too slow even for long rounds"
+        else:
+            reason = "its uploads come too late; the run needs a longer grace or smaller messages"
+        self.warn(
+            f"none of its last {self._misses_in_a_row} changes was counted, {self.dropped:.0f} samples are lost: {reason}"
+        )
 
 
 class Company:
@@ -122,13 +141,15 @@ class Company:
     """
 
     def __init__(self, number: int, rounds: int, say: Callable[[str], None]) -> None:
-        self.number, self.rounds, self.say = number, rounds, say
+        self.number = number
+        self.rounds = rounds
+        self.say = say
         self._records = 0
         self._seen: dict[str, int] = {}
         """The count of the last record with each name."""
 
-    def settle(self, record: Record) -> None:
-        """Read a record."""
+    def on_applied(self, record: Record) -> None:
+        """Say which sites have joined, left or ended with this record."""
         self._records += 1
         others = [offer for offer in record.offers if offer.number != self.number and offer.problem != log.DAMAGED]
         self._tell(record, {offer.name for offer in others} - self._seen.keys(), "joined")
@@ -136,13 +157,17 @@ class Company:
         gone = {name for name, seen in self._seen.items() if self._records - seen >= 2 * self.rounds}
         ended = {offer.name for offer in others if offer.done}
         self._tell(record, gone, "left")
-        self._tell(record, set() if record.last else ended, "ended")
+        if not record.last:
+            self._tell(record, ended, "ended")
         self._seen = {name: seen for name, seen in self._seen.items() if name not in gone | ended}
 
     def _tell(self, record: Record, names: set[str], what: str) -> None:
-        if names:
-            listed = ", ".join(sorted(names)[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
-            self.say(
-                f"step {record.reached}: "
-                + (f"sites {listed} have {what}" if len(names) > 1 else f"site {listed} has {what}")
-            )
+        if not names:
+            return
+        listed = ", ".join(sorted(names)[:5])
+        if len(names) > 5:
+            listed += f" and {len(names) - 5} more"
+        if len(names) == 1:
+            self.say(f"step {record.reached}: site {listed} has {what}")
+        else:
+            self.say(f"step {record.reached}: sites {listed} have {what}")

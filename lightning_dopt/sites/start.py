@@ -10,12 +10,12 @@ from lightning_dopt_command import RefusalError
 
 from . import joining, log, own_copy, stopping
 from .alone import Alone, Apart
-from .closer import Member
 from .closing import BEATING_SITES
 from .heartbeats import Heartbeats
 from .history import History
 from .joining import Entry
 from .live import Live, tensors_of
+from .member import Member
 from .own_copy import Saved
 
 _JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading the model
@@ -34,7 +34,7 @@ async def copy_to_host(entry: Entry, description: dict[str, Any]) -> Saved | Non
         return None
     try:
         joining.check_model(saved.client, saved.model, description)
-    except ValueError as error:
+    except RefusalError as error:
         raise RefusalError(f"{error}; to host a new run, take another folder with --dir") from None
     entry.client.say(
         f"hosts the run that it had joined, from its own copy of step {saved.record.step}; a new run needs another --dir"
@@ -46,11 +46,14 @@ async def load_run(history: History, heartbeats: Heartbeats, created: bool) -> N
     """Load the run's anchors. Fitted rounds grow meanwhile, or a slow link could never catch up with them."""
     member = history.member
     heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
-    beating = asyncio.ensure_future(heartbeats.beat(lambda: 0, lambda: _JOINING_BEAT, lambda: heartbeats.is_behind))
+    beating = asyncio.ensure_future(
+        heartbeats.beat(step=lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)
+    )
     try:
         await history.begin(created)
     finally:
         beating.cancel()
+    # Records never change, so `dopt stop --undo` shows only in the missing request.
     if history.head.stopped and not await stopping.is_requested(history.client):
         history.continues = history.head
 
@@ -69,7 +72,8 @@ async def resume_alone(
         step: The step of the checkpoint that this site resumes from.
         own: The site's state in that checkpoint.
     """
-    member, reached = history.member, history.head.reached
+    member = history.member
+    reached = history.head.reached
     saved = None
     if member.options.folder is not None:
         saved = await own_copy.saved_in(member, member.options.folder / "own" / run)

@@ -101,32 +101,49 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     steps = steps_in(await client.names("rounds"))
     if content is None or not steps:
         return f"{client.store.url}: no site has begun to train"
-    model, found = json.loads(content), {}
+    model = json.loads(content)
+    found = {}
 
     async def read(step: int) -> None:
         found[step] = await read_record(client, step)
 
     await each(read, steps[-rounds - 1 :], 16)
     records = [record for _, record in sorted(found.items()) if record is not None]
-    head, snapshots = records[-1], steps_in(await client.names("snapshots"))
-    state = "stopped" if head.stopped else "ended" if head.last else f"last round {_ago(head.time)}"
-    if not head.stopped and await client.names(STOP):
-        state += ", asked to stop"
-    end = f" of {model['end']}" if model["end"] is not None and head.reached <= model["end"] else ""
-    # The last rounds lie behind the end of training, at the steps at which their fragments are due.
-    snapshot = f"snapshot of step {min(snapshots[-1], head.reached)}" if snapshots else "no snapshot"
-    lines = [f"{client.store.url}: {_model(model, head)}"]
-    lines += [f"step {head.reached}{end}, {len(steps) - 1} rounds, {state}; {snapshot}", ""]
+    head = records[-1]
+    progress = await _progress(client, head, model["end"], rounds=len(steps) - 1)
+    lines = [f"{client.store.url}: {_model(model, head)}", progress, ""]
     host = (await client.read_as_stored(FOUNDER) or b"").decode(errors="replace").strip()
     lines += _table(await _sites(client, records[1:], _Rounds(model, records)), _fragments(model), host)
     if len(steps) > len(records):
         lines.append(f"counts are of the last {len(records) - 1} rounds")
     left_out = [offer for record in records for offer in record.offers if offer.problem]
-    lines += [f"step {min(o.step, head.reached)}: {o.name} was left out: {o.problem}" for o in left_out[-10:]]
+    for offer in left_out[-10:]:
+        lines.append(f"step {min(offer.step, head.reached)}: {offer.name} was left out: {offer.problem}")
     lines += [_return(record.on_time[record.returned]) for record in records if record.returned][-10:]
     if host:  # the traffic of the store is not that of the links, which the readings have
         return "\n".join(lines)
     return "\n".join([*lines, "", _traffic(model, records)]).rstrip()
+
+
+async def _progress(client: Client, head: Record, end: int | None, rounds: int) -> str:
+    """Return the line with the step, the state and the newest snapshot."""
+    step = f"step {head.reached}"
+    if end is not None and head.reached <= end:
+        step += f" of {end}"
+    snapshots = steps_in(await client.names("snapshots"))
+    snapshot = "no snapshot"
+    if snapshots:
+        # The last rounds lie behind the end of training, at the steps at which their fragments are due.
+        snapshot = f"snapshot of step {min(snapshots[-1], head.reached)}"
+    if head.stopped:
+        state = "stopped"
+    elif head.last:
+        state = "ended"
+    else:
+        state = f"last round {_ago(head.time)}"
+    if not head.stopped and await client.names(STOP):
+        state += ", asked to stop"
+    return f"{step}, {rounds} rounds, {state}; {snapshot}"
 
 
 def _fragments(model: Mapping[str, Any]) -> int:
@@ -134,7 +151,7 @@ def _fragments(model: Mapping[str, Any]) -> int:
 
 
 def _model(model: Mapping[str, Any], head: Record) -> str:
-    values = sum(piece[0] for piece in model["pieces"])
+    values = sum(numel for numel, _, _ in model["pieces"])
     if head.setting is None:
         return f"{values:,} values; a site sends {_bytes(_message(model))} every {model['period']} steps"
     signs = head.setting.bits == 1
@@ -171,25 +188,31 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> 
             name = json.loads(await client.read(f"sites/{number}") or b"null")
         except DamagedError:
             name = None
-        sites[int(number)] = _Site(name if isinstance(name, str) and NAME.fullmatch(name) else number)
+        if not isinstance(name, str) or not NAME.fullmatch(name):
+            name = number
+        sites[int(number)] = _Site(name)
 
     await each(read, filter(str.isdecimal, await client.names("sites")), 16)
     counted: dict[int, set[int]] = {}
     for record in records:
         for offer in record.offers:
             site = sites.setdefault(offer.number, _Site(offer.name))
-            site.last, site.seen = offer, record.time
+            site.last = offer
+            site.seen = record.time
             counted.setdefault(offer.number, set())
             if offer.weight:
                 counted[offer.number].add(offer.step)
-                site.late += offer.step < record.step
-                # An offer without work has this weight.
+                if offer.step < record.step:
+                    site.late += 1
+                # A site that must send weights without having trained claims one sample in a whole period.
                 untrained = offer.samples == 1 and offer.steps == rounds.period(offer.step) > 1
-                site.samples[rounds.slot(offer.step)] += 0 if untrained else round(offer.samples)
+                if not untrained:
+                    site.samples[rounds.slot(offer.step)] += round(offer.samples)
             if offer is record.merged:
                 site.samples_alone += round(offer.samples_alone)
     for number, steps in counted.items():
-        site, first = sites[number], min(steps, default=0)
+        site = sites[number]
+        first = min(steps, default=0)
         assert site.last is not None
         until = site.last.step if site.last.done else records[-1].step
         site.counted = len(steps)
@@ -218,13 +241,19 @@ def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> str:
     """Estimate the bytes of changes and means in these records; per day, if the run continues."""
     fragments = _fragments(model)
     messages = {signs: _message(model, signs) / fragments for signs in (False, True)}
-    mean = sum(piece[2] for piece in model["pieces"]) / fragments
+    mean = sum(mean_bytes for _, _, mean_bytes in model["pieces"]) / fragments
     up = down = 0.0
     for record in records[1:]:
-        sent, readers = sum(messages[offer.signs] for offer in record.counted), len(record.on_time)
-        up += sent + record.means * mean
-        down += sent + readers * mean if record.means else sent * max(readers - 1, 0)
-    head, seconds = records[-1], records[-1].time - records[0].time
+        sent = sum(messages[offer.signs] for offer in record.counted)
+        readers = len(record.on_time)
+        if record.means:
+            up += sent + mean
+            down += sent + readers * mean
+        else:
+            up += sent
+            down += sent * max(readers - 1, 0)
+    head = records[-1]
+    seconds = records[-1].time - records[0].time
     if seconds <= 0:
         return ""
     is_idle = time.time() - head.time > max(IDLE_SECONDS, IDLE_ROUNDS * seconds / (len(records) - 1))
@@ -237,11 +266,16 @@ def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> str:
 def _bytes(count: float) -> str:
     """Format bytes. This module is also loaded without its package, which has ``_units``."""
     power = min(4, int(math.log10(max(count, 1))) // 3)
-    return f"{count / 1000**power:,.{1 if power else 0}f} {('B', 'kB', 'MB', 'GB', 'TB')[power]}"
+    if power == 0:
+        return f"{count:,.0f} B"
+    unit = ("kB", "MB", "GB", "TB")[power - 1]
+    return f"{count / 1000**power:,.1f} {unit}"
 
 
 def _ago(then: float) -> str:
     seconds = max(0.0, time.time() - then)
     if seconds < 120:
         return f"{seconds:.0f} s ago"
-    return f"{seconds / 60:.0f} min ago" if seconds < 7200 else f"{seconds / 3600:.0f} h ago"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min ago"
+    return f"{seconds / 3600:.0f} h ago"

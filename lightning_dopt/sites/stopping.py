@@ -36,4 +36,6 @@ async def undo(client: Client) -> str:
     await client.delete([f"{STOP}/{name}" for name in names])
     if await is_requested(client):
         raise as_refusal(OSError(f"{client.store.url}: {STOP}/ cannot be deleted; check the rights of these keys"))
-    return f"{client.store.url}: " + ("the run continues when its sites start" if names else "the run is not stopped")
+    if not names:
+        return f"{client.store.url}: the run is not stopped"
+    return f"{client.store.url}: the run continues when its sites start"

@@ -16,7 +16,8 @@ def stored_plan(stored: Any) -> Plan | None:
     """Return the plan with this identity; ``None`` if it has a function, or a component that this process lacks."""
     with suppress(LookupError):
         plan = _rebuilt(stored)
-        return plan if isinstance(plan, Plan) else None
+        if isinstance(plan, Plan):
+            return plan
     return None
 
 
@@ -30,14 +31,24 @@ def _rebuilt(stored: Any) -> Any:
         return {ast.literal_eval(key): _rebuilt(entry) for key, entry in stored["entries"].items()}
     arguments = {name: _rebuilt(value) for name, value in stored["arguments"].items()}
     for kind in _subclasses(Part):
-        if kind.__name__ == stored["class"]:
-            listed = [p.name for p in kind._parameters() if p.kind == p.VAR_POSITIONAL]
-            named = {name: value for name, value in arguments.items() if name not in listed}
-            with suppress(TypeError, ValueError):  # another class of this name
-                made = kind(*(arguments[listed[0]] if listed else ()), **named)
-                if difference(stored, made, "it") is None:
-                    return made
+        if kind.__name__ != stored["class"]:
+            continue
+        # Another class may have the same name, and refuse these arguments.
+        with suppress(TypeError, ValueError):
+            made = _create(kind, arguments)
+            if difference(stored, made, "it") is None:
+                return made
     raise LookupError(stored["class"])
+
+
+def _create(kind: type[Part], arguments: dict[str, Any]) -> Part:
+    """Call a class with stored arguments, in which ``*args`` is a list under its name."""
+    named = dict(arguments)
+    positional = []
+    for parameter in kind._parameters():
+        if parameter.kind == parameter.VAR_POSITIONAL:
+            positional = named.pop(parameter.name)
+    return kind(*positional, **named)
 
 
 def _subclasses(kind: type[Part]) -> Iterator[type[Part]]:

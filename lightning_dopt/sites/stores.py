@@ -15,6 +15,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt_command import Refusal, RefusalError, as_refusal
 
 from .credentials import settings
@@ -101,7 +103,9 @@ def check_url(url: object, owner: str) -> str:
     """
     text = os.fspath(url) if isinstance(url, str | os.PathLike) else ""
     scheme, found, rest = text.partition("://")
-    if not text or (found and (scheme not in (*SCHEMES, invitation.SCHEME, "file") or not rest.strip("/"))):
+    is_path = bool(text) and not found
+    is_address = scheme in (*SCHEMES, invitation.SCHEME, "file") and bool(rest.strip("/"))
+    if not (is_path or is_address):
         raise RefusalError(f"{owner}(url={url!r}): must be a folder, or s3://, gs:// or az:// with a bucket and a path")
     return text
 
@@ -136,16 +140,16 @@ class FolderStore(Store):
         self.root = Path(path).expanduser().absolute()
         self.url = str(path)
 
+    @override
     async def put(self, key: str, data: bytes) -> None:
-        """See :class:`Store`."""
-        await asyncio.to_thread(self._write, key, data, True)
+        await asyncio.to_thread(self._write, key, data, replace=True)
 
+    @override
     async def create(self, key: str, data: bytes) -> bool:
-        """See :class:`Store`."""
-        return await asyncio.to_thread(self._write, key, data, False)
+        return await asyncio.to_thread(self._write, key, data, replace=False)
 
+    @override
     async def get(self, key: str) -> bytes | None:
-        """See :class:`Store`."""
         try:
             with self._refusals():
                 return await asyncio.to_thread((self.root / key).read_bytes)
@@ -153,16 +157,17 @@ class FolderStore(Store):
             await asyncio.to_thread(self._require_mount)
             return None
 
+    @override
     async def keys(self, folder: str) -> list[str]:
-        """See :class:`Store`; includes the hidden files of writers that were killed, so that they are deleted."""
+        """List also the hidden files of writers that were killed, so that they are deleted."""
         return await asyncio.to_thread(self._keys, folder)
 
+    @override
     async def lengths(self, folder: str) -> dict[str, int]:
-        """See :class:`Store`."""
         return await asyncio.to_thread(self._lengths, folder)
 
+    @override
     async def delete(self, keys: Sequence[str]) -> None:
-        """See :class:`Store`."""
         await asyncio.to_thread(self._delete, keys)
 
     def _write(self, key: str, data: bytes, replace: bool) -> bool:
@@ -178,11 +183,13 @@ class FolderStore(Store):
                     os.fsync(file.fileno())
                 if replace:
                     os.replace(aside, path)
-                return replace or self._link(aside, path)
+                    return True
+                return self._link(aside, path)
             finally:
                 aside.unlink(missing_ok=True)
 
     def _require_mount(self) -> None:
+        """Raise an error if the witness is missing. An empty mount point must not be taken for an empty store."""
         if self.witness is not None and not (self.root / self.witness).exists():
             raise as_refusal(OSError(f"{self.witness} is missing; is the folder mounted?"))
 
@@ -269,7 +276,9 @@ class BucketStore(Store):
             raise RuntimeError(
                 f"{url}: a fork of a process that has used a bucket cannot use one; use start_method='spawn'"
             )
-        self.url, self._options, self._errors = url, options, exceptions
+        self.url = url
+        self._options = options
+        self._errors = exceptions
         self._upload_seconds: dict[int, float] = {}
         """The time that uploads have turned out to need, by the bit length of their size."""
         self._connect()
@@ -277,7 +286,8 @@ class BucketStore(Store):
     def _connect(self) -> None:
         from obstore.store import from_url
 
-        self._connected, found = time.monotonic(), settings(self.url, self._options)
+        self._connected = time.monotonic()
+        found = settings(self.url, self._options)
         self._from_profile = found.from_profile
         self._has_own_timeout = "timeout" in found.client
         # The default is 30 s for a whole request. The clock of read_timeout also runs while a healthy upload is sent.
@@ -287,21 +297,22 @@ class BucketStore(Store):
         # No retries here: Client repeats requests itself.
         common = {"config": found.config, "credential_provider": found.provider, "retry_config": {"max_retries": 0}}
         try:
-            self._reader, self._writer = (
-                make(self.url, client_options=limits | found.client, **common) for limits in (reading, writing)
-            )
+            reader = make(self.url, client_options=reading | found.client, **common)
+            writer = make(self.url, client_options=writing | found.client, **common)
         except BaseException as error:
             if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # of Rust
                 raise
             raise RefusalError(f"{self.url}, with the options {sorted(self._options)}: {_line(error)}") from error
+        self._reader = reader
+        self._writer = writer
 
+    @override
     async def put(self, key: str, data: bytes) -> None:
-        """See :class:`Store`."""
         with self._translated():
             await self._upload(key, data, "overwrite")
 
+    @override
     async def create(self, key: str, data: bytes) -> bool:
-        """See :class:`Store`."""
         with self._translated():
             try:
                 await self._upload(key, data, "create")
@@ -313,38 +324,41 @@ class BucketStore(Store):
                 raise
         return True
 
+    @override
     async def get(self, key: str) -> bytes | None:
-        """See :class:`Store`."""
         with self._translated():
             try:
                 return bytes(await (await self._reader.get_async(key)).bytes_async())
             except (FileNotFoundError, self._errors.NotFoundError):
                 return None
 
+    @override
     async def keys(self, folder: str) -> list[str]:
-        """See :class:`Store`."""
         return list(await self.lengths(folder))
 
+    @override
     async def lengths(self, folder: str) -> dict[str, int]:
-        """See :class:`Store`."""
         with self._translated():
             return {entry["path"]: entry["size"] for entry in await self._reader.list(folder).collect_async()}
 
+    @override
     async def delete(self, keys: Sequence[str]) -> None:
-        """See :class:`Store`."""
         with self._translated():
             try:
                 await self._reader.delete_async(list(keys))
-            except (FileNotFoundError, self._errors.NotFoundError):  # another site deletes as well
-                for key in keys if len(keys) > 1 else ():
-                    await self.delete([key])
+            except (FileNotFoundError, self._errors.NotFoundError):
+                # Another site has deleted one of them, and the rest may still be there.
+                if len(keys) > 1:
+                    for key in keys:
+                        await self.delete([key])
 
     async def _upload(self, key: str, data: bytes, mode: str) -> None:
         upload = asyncio.ensure_future(self._writer.put_async(key, data, mode=mode, use_multipart=False))
         if self._has_own_timeout:
             await upload
             return
-        size, began = len(data).bit_length(), time.monotonic()
+        size = len(data).bit_length()
+        began = time.monotonic()
         seconds = max(STALL + len(data) / SLOW_UPLOAD, self._upload_seconds.get(size, 0.0))
         try:
             done, _ = await asyncio.wait([upload], timeout=seconds)
@@ -360,7 +374,9 @@ class BucketStore(Store):
 
     @contextlib.contextmanager
     def _translated(self) -> Iterator[None]:
-        BucketStore._process, errors = os.getpid(), self._errors
+        """Convert the errors of ``obstore`` into an ``OSError`` with one line."""
+        BucketStore._process = os.getpid()
+        errors = self._errors
         try:
             yield
         except (FileNotFoundError, errors.NotFoundError) as error:
@@ -379,6 +395,13 @@ class BucketStore(Store):
 def _line(error: BaseException) -> str:
     """Return an error in one line, with the store's own code and message first."""
     text = str(error)
-    said = [found[1] for tag in ("Code", "Message") if (found := re.search(f"<{tag}>([^<]{{1,200}})</{tag}>", text))]
+    parts = []
+    for tag in ("Code", "Message"):
+        found = re.search(f"<{tag}>([^<]{{1,200}})</{tag}>", text)
+        if found:
+            parts.append(found[1])
     first = re.split(r"<\?xml|<Error>|\n", text)[0].rstrip(": ") or type(error).__name__
-    return " ".join(": ".join([*said, first if len(first) <= 300 else f"{first[:150]} ... {first[-150:]}"]).split())
+    if len(first) > 300:
+        first = f"{first[:150]} ... {first[-150:]}"
+    line = ": ".join([*parts, first])
+    return " ".join(line.split())

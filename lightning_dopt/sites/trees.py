@@ -66,15 +66,20 @@ def stream(tree: Any) -> Iterator[bytes | memoryview]:
     """:func:`pack` in chunks that are the memory of the tensors; the library would hold two copies of them all."""
     tensors: dict[str, Tensor] = {}
     header: dict[str, Any] = {"__metadata__": {_TREE: json.dumps(_flattened(tree, tensors, set()))}}
-    names, offset = {dtype: name for name, dtype in _TYPES.items()}, 0
-    ordered = sorted(tensors.items(), key=lambda pair: -pair[1].itemsize)  # so all are aligned
-    for name, tensor in ordered:
-        place = [offset, offset := offset + tensor.nbytes]
+    names = {dtype: name for name, dtype in _TYPES.items()}
+    offset = 0
+    # With the widest types first, all tensors are aligned.
+    ordered = sorted(tensors, key=lambda name: -tensors[name].itemsize)
+    for name in ordered:
+        tensor = tensors[name]
+        place = [offset, offset + tensor.nbytes]
+        offset += tensor.nbytes
         header[name] = {"dtype": names[tensor.dtype], "shape": list(tensor.shape), "data_offsets": place}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     yield len(text).to_bytes(8, "little") + text
-    yield from (_memory(tensor) for _, tensor in ordered)
+    for name in ordered:
+        yield _memory(tensors[name])
 
 
 def read(file: IO[bytes]) -> Any:
@@ -86,7 +91,8 @@ def read(file: IO[bytes]) -> Any:
     try:
         file.seek(0)
         length = int.from_bytes(file.read(8), "little")
-        header, tensors = json.loads(file.read(length)), {}
+        header = json.loads(file.read(length))
+        tensors = {}
         text = header.pop("__metadata__")[_TREE]
         for name, about in header.items():
             tensors[name] = torch.empty(about["shape"], dtype=_TYPES[about["dtype"]], device="cpu")
@@ -105,19 +111,25 @@ def _memory(tensor: Tensor) -> memoryview:
 
 
 def _flattened(tree: Any, tensors: dict[str, Tensor], seen: set[int]) -> Any:
+    """Return the tree as JSON data, and move its tensors to ``tensors``. ``seen`` has the addresses of their storages."""
     if isinstance(tree, bytes):
         return {"bytes": _flattened(torch.tensor(bytearray(tree), dtype=torch.uint8, device="cpu"), tensors, seen)}
     if isinstance(tree, Tensor):
-        name, tensor = str(len(tensors)), tree.detach().cpu().contiguous()
+        name = str(len(tensors))
+        tensor = tree.detach().cpu().contiguous()
         memory = tensor.untyped_storage().data_ptr()
-        tensors[name] = tensor.clone() if memory in seen else tensor  # safetensors refuses shared memory
+        # safetensors refuses tensors that share memory.
+        if memory in seen:
+            tensor = tensor.clone()
+        tensors[name] = tensor
         seen.add(memory)
         return {"tensor": name}
     if isinstance(tree, Mapping):
         return {"dict": [_flattened([name, value], tensors, seen) for name, value in tree.items()]}
-    if isinstance(tree, list | tuple):
-        entries = [_flattened(value, tensors, seen) for value in tree]
-        return entries if isinstance(tree, list) else {"tuple": entries}
+    if isinstance(tree, list):
+        return [_flattened(value, tensors, seen) for value in tree]
+    if isinstance(tree, tuple):
+        return {"tuple": _flattened(list(tree), tensors, seen)}
     if tree is None or isinstance(tree, bool | int | float | str):
         return tree
     raise TypeError(f"a {type(tree).__name__} cannot be stored: only tensors and plain data can")
@@ -134,4 +146,6 @@ def _rebuilt(tree: Any, tensors: Mapping[str, Tensor]) -> Any:
     inner = _rebuilt(value, tensors)
     if kind == "bytes":
         return torch.as_tensor(inner).numpy().tobytes()
-    return dict(inner) if kind == "dict" else tuple(inner)
+    if kind == "dict":
+        return dict(inner)
+    return tuple(inner)

@@ -97,8 +97,8 @@ def test_where_create_lies_a_fork_ends_with_an_error_within_two_rounds(monkeypat
 
 
 def test_one_history_also_when_all_sites_propose_at_once(monkeypatch):
-    """Turns make collisions too rare for a few schedules. Here each proposal differs by its time."""
-    monkeypatch.setattr("lightning_dopt.sites.closing.turns", lambda place: 0.0)
+    """Head starts make collisions too rare for a few schedules. Here each proposal differs by its time."""
+    monkeypatch.setattr("lightning_dopt.sites.closing.head_starts", lambda place: 0.0)
     monkeypatch.setattr("lightning_dopt.sites.closer.time", SimpleNamespace(time=itertools.count().__next__))
     run = Run(PLANS[0], 20, {"pace": False}, small, move)
     run_virtually(run.together(3))

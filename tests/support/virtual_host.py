@@ -43,22 +43,22 @@ class HostLink(VirtualStore):
     def __init__(self, bucket, latency=0.001, rate=math.inf, outages=(), **options):
         super().__init__(bucket, rate, rate, latency / 2, **options)
         self.outages, self.half, self.latency = outages, latency / 2, latency
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         bucket.links.append(self)
 
     def wake(self):
-        self._news.set()
-        self._news = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     def silence(self):
         return max((now() - first for first, last in self.outages if first <= now() < last), default=0.0)
 
     async def changed(self, seconds):
-        news = asyncio.ensure_future(self._news.wait())
+        change = asyncio.ensure_future(self._changed.wait())
         try:
-            await asyncio.wait([news], timeout=seconds)
+            await asyncio.wait([change], timeout=seconds)
         finally:
-            news.cancel()
+            change.cancel()
 
     async def _passes(self):
         if self.silence():

@@ -40,7 +40,7 @@ class Weights(LightningModule):
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         """Wait for the result of a pending round, which arrives during the steps of a real model and takes memory."""
         strategy: Any = self.trainer.strategy
-        while any(not pending.outcome.done() for pending in strategy._rounds.site._pending):
+        while any(not pending.outcome.done() for pending in strategy._rounds.site.rounds.pending):
             time.sleep(0.05)
         return torch.zeros((), requires_grad=True)
 

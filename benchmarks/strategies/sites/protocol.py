@@ -17,7 +17,7 @@ from torch.nn import functional
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.sites.client import now
-from lightning_dopt.sites.layout import PIECES
+from lightning_dopt.sites.fragments import PIECES
 from lightning_dopt.sites.stores import FolderStore
 from tests.support import real_sites, s3
 from tests.support.site_faults import schedule

@@ -13,6 +13,7 @@ import urllib.request
 from typing import Any
 
 import aiohttp
+from typing_extensions import override
 from yarl import URL
 
 from lightning_dopt_command import RefusalError, as_refusal
@@ -26,7 +27,7 @@ POOL_SECONDS = 30.0
 
 
 class _WrongCertificateError(Exception):
-    """No ``OSError``, which aiohttp would wrap."""
+    """The certificate is not that of the invitation. This is no ``OSError``, since aiohttp would wrap that."""
 
 
 FAILURES = (aiohttp.ClientError, OSError, asyncio.TimeoutError, _WrongCertificateError)
@@ -42,8 +43,10 @@ def proxy_for(invitation: Invitation) -> URL | None:
     text = urllib.request.getproxies().get("https")
     if not text or _is_loopback(invitation.host) or urllib.request.proxy_bypass(invitation.address):
         return None
+    if "://" not in text:
+        text = f"http://{text}"
     try:
-        proxy = URL(text if "://" in text else f"http://{text}")
+        proxy = URL(text)
     except ValueError:
         proxy = URL()
     if proxy.scheme != "http" or not proxy.host:
@@ -67,10 +70,12 @@ class _Connector(aiohttp.TCPConnector):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE  # the hash takes the place of an authority
         super().__init__(ssl=context, limit=0, keepalive_timeout=POOL_SECONDS, use_dns_cache=False)
-        self._expected, self._wanted = fingerprint, congestion
+        self._expected = fingerprint
+        self._wanted = congestion
         self.congestion = ""
         self.checked: dict[asyncio.Transport, socket.socket] = {}
 
+    @override
     async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*args, **kwargs)
         transport = connection.transport
@@ -100,7 +105,8 @@ class Dialer:
     """
 
     def __init__(self, invitation: Invitation, proxy: URL | None, client: str, congestion: str) -> None:
-        self._invitation, self._proxy = invitation, proxy
+        self._invitation = invitation
+        self._proxy = proxy
         self._base = f"https://{invitation.address}"
         self._connector = _Connector(invitation.fingerprint, congestion)
         self._session = aiohttp.ClientSession(
@@ -153,7 +159,9 @@ class Dialer:
             return self.refusal(error.status, f"the host answers with status {error.status}")
         if isinstance(error, aiohttp.ClientSSLError):
             return self.unreachable("another program than `dopt host` answers")
-        cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+        cause = error
+        if isinstance(error, aiohttp.ClientConnectorError):
+            cause = error.os_error
         if isinstance(cause, socket.gaierror):
             return self.unreachable("the name is not known")
         if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
@@ -173,7 +181,8 @@ class Dialer:
 
     def unreachable(self, why: str) -> OSError:
         """Return the error for a host that does not answer."""
-        route, advice = "", "check that `dopt host` runs, and that its port is open and forwarded"
+        route = ""
+        advice = "check that `dopt host` runs, and that its port is open and forwarded"
         if self._proxy is not None:
             route = f" through the proxy {self._proxy.host}:{self._proxy.port}"
             advice += ", and HTTPS_PROXY"

@@ -7,6 +7,7 @@ import contextlib
 import json
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from aiohttp import WSMsgType, web
 
@@ -21,13 +22,20 @@ VISITORS = 4096
 """Machines that the host remembers."""
 
 
+class Visit(NamedTuple):
+    """The name of a client's machine, and the time of its last message."""
+
+    name: str
+    time: float
+
+
 class Feeds:
     """Serves the feeds, and knows when each machine was last heard."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.heard: dict[str, tuple[str, float]] = {}
-        """The machine's name and the time of its last message, for each named client that has not said goodbye."""
+        self.heard: dict[str, Visit] = {}
+        """The last visit of each named client that has not said goodbye."""
         self.served = 0
         """Bytes that the feeds have sent to other machines."""
 
@@ -68,15 +76,17 @@ class Feeds:
         if not name:
             return
         # A machine's new process takes the place of one that has crashed.
-        others = [(other, last) for other, last in self.heard.items() if last[0] != name]
-        self.heard = dict([*others[-VISITORS:], (client, (name, time.monotonic()))])
+        others = [(other, last) for other, last in self.heard.items() if last.name != name]
+        self.heard = dict([*others[-VISITORS:], (client, Visit(name, time.monotonic()))])
 
     async def _send(
         self, socket: web.WebSocketResponse, connection: Connection, after: int | None, moving: Callable[[], list[str]]
     ) -> None:
-        encoder, reported = Encoder(), time.monotonic()
+        encoder = Encoder()
+        reported = time.monotonic()
         with contextlib.suppress(ConnectionError):
             while True:
+                # The event is taken before the sends, so that a change during them ends the wait below.
                 grown = self._journal.grown
                 data = encoder.encode(self._journal.frames(after))
                 after = self._journal.sequence

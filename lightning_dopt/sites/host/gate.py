@@ -7,6 +7,8 @@ import hmac
 import re
 from typing import cast
 
+from typing_extensions import override
+
 from . import wire
 
 HEAD = 8 << 10
@@ -25,10 +27,12 @@ class Gate(asyncio.Protocol):
     """
 
     def __init__(self, credential: bytes, protocol: asyncio.Protocol) -> None:
-        self._credential, self._protocol = credential, protocol
+        self._credential = credential
+        self._protocol = protocol
         self._received = b""
         self._transport: asyncio.Transport | None = None
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Take the connection after its handshake, and let it pause early. The kernel's buffers keep the link busy."""
         self._transport = cast(asyncio.Transport, transport)
@@ -36,6 +40,7 @@ class Gate(asyncio.Protocol):
         if hasattr(transport, "set_read_buffer_limits"):  # Python 3.10 has no such buffer
             transport.set_read_buffer_limits(2 * wire.BUFFER)
 
+    @override
     def data_received(self, data: bytes) -> None:
         """Decide as soon as the head is whole, or too long."""
         if self._transport is None or self._transport.is_closing():

@@ -40,7 +40,8 @@ class Handlers:
         self._own_client: str | None = None
         self._served = 0
         """Bytes of objects that have been sent to other machines."""
-        self._listener, self._objects = listener, objects
+        self._listener = listener
+        self._objects = objects
         self.uploads = Uploads(objects)
         self.feeds = Feeds(objects.journal)
         self._running: dict[Connection, tuple[str, str]] = {}
@@ -101,7 +102,8 @@ class Handlers:
         return web.Response(body=json.dumps(value, separators=(",", ":")).encode(), headers=self._headers(connection))
 
     async def _feed(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
-        client, name = _word(request.headers.get(wire.CLIENT, "")), request.headers.get(wire.SITE, "")
+        client = _word(request.headers.get(wire.CLIENT, ""))
+        name = request.headers.get(wire.SITE, "")
         if name:
             _word(name)
         after = None
@@ -109,6 +111,7 @@ class Handlers:
             after = _number(request, "after")
 
         def moving() -> list[str]:
+            """Return the numbers of this client's requests that make progress."""
             requests = [found for other, found in self._running.items() if other.quiet < 2 * wire.KEEPALIVE]
             return [number for owner, number in requests if owner == client and number]
 
@@ -121,7 +124,9 @@ class Handlers:
         return socket
 
     async def _object(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
-        key, start, end = _key(request.query.get("key")), _number(request, "start"), _number(request, "end")
+        key = _key(request.query.get("key"))
+        start = _number(request, "start")
+        end = _number(request, "end")
         opened = await self._objects.open(key)
         if opened is None:
             return web.Response(status=404, headers=self._headers(connection))
@@ -132,7 +137,10 @@ class Handlers:
             file.seek(min(start, opened.length))
             await response.prepare(request)
             try:
-                while left and (block := await asyncio.to_thread(file.read, min(left, wire.BLOCK))):
+                while left:
+                    block = await asyncio.to_thread(file.read, min(left, wire.BLOCK))
+                    if not block:
+                        break
                     await connection.wait(response.write(block))
                     left -= len(block)
                     if not connection.is_own:
@@ -144,18 +152,23 @@ class Handlers:
         return response
 
     async def _write(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
-        key, replace = _key(request.query.get("key")), request.path == "/put"
+        key = _key(request.query.get("key"))
+        replace = request.path == "/put"
         if "upload" not in request.query:
             content = b"".join([block async for block in _body(request, connection, wire.WHOLE)])
             return self._json(connection, {"written": await self._objects.write(key, content, replace)})
-        name, length, start = _word(request.query["upload"]), _number(request, "length"), _number(request, "start")
+        name = _word(request.query["upload"])
+        length = _number(request, "length")
+        start = _number(request, "start")
         if length > wire.LARGEST:
             raise RequestError(413, f"an object may have at most {wire.LARGEST} bytes")
         if start >= length:
             raise RequestError(400, "the range lies outside the object")
         blocks = _body(request, connection, length - start)
         try:
-            upload = self.uploads.find(name) or self.uploads.begin(name, key, length, replace)
+            upload = self.uploads.find(name)
+            if upload is None:
+                upload = self.uploads.begin(name, key, length, replace)
             if upload.target != (key, length, replace):
                 raise RequestError(400, "the upload is that of another object")
             async for block in blocks:

@@ -67,7 +67,8 @@ class Index:
 
     def content(self, key: str) -> bytes | None:
         """Return the content of an object; ``None`` if it is not in memory."""
-        cached, entry = self._cache.get(key), self.entries.get(key)
+        cached = self._cache.get(key)
+        entry = self.entries.get(key)
         if cached is None or entry is None or cached.sequence != entry.sequence:
             return None
         return cached.content

@@ -53,8 +53,10 @@ class Invitation:
         letters = word.removeprefix(PREFIX)
         try:
             content = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)[:-_CHECKSUM_BYTES]
-            fingerprint, rest = content[:_HASH_BYTES], content[_HASH_BYTES:]
-            secret, address = rest[:SECRET_BYTES], rest[SECRET_BYTES:]
+            fingerprint = content[:_HASH_BYTES]
+            rest = content[_HASH_BYTES:]
+            secret = rest[:SECRET_BYTES]
+            address = rest[SECRET_BYTES:]
             invitation = cls(*split_address(address.decode()), fingerprint, secret)
         except ValueError:
             invitation = None

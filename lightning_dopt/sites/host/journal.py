@@ -44,7 +44,9 @@ class Journal:
         """Return the frames that bring a mirror from a sequence number, or from nothing, to the present."""
         frames: list[Frame] = []
         if after is not None and 0 <= self.sequence - after <= len(self._log):
-            changes = list(islice(reversed(self._log), self.sequence - after))[::-1]
+            # The log is read from its end, since a client usually lacks only the last few changes.
+            changes = list(islice(reversed(self._log), self.sequence - after))
+            changes.reverse()
         else:
             frames.append((RESET, Change(0, self.index.floor, None)))
             changes = self.index.state(STATE_BYTES)

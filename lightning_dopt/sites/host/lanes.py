@@ -26,11 +26,13 @@ class Lanes:
     @contextlib.asynccontextmanager
     async def lane(self, length: int, part: int) -> AsyncIterator[None]:
         """Hold a lane for ``part`` bytes of an object of ``length`` bytes."""
-        ticket, turn = (length, next(self._tickets)), asyncio.Event()
-        self._waiting[ticket] = turn
+        # The smallest ticket is admitted first: the shortest object, and then the earliest part.
+        ticket = (length, next(self._tickets))
+        admitted = asyncio.Event()
+        self._waiting[ticket] = admitted
         self._admit()
         try:
-            await turn.wait()
+            await admitted.wait()
             began = time.monotonic()
             yield
             if part < SLOWEST * (time.monotonic() - began - 1.0):  # a second for round trips
@@ -38,7 +40,9 @@ class Lanes:
             else:
                 self.limit = min(self.limit + 1, MOST)
         finally:
-            if self._waiting.pop(ticket, None) is None:
+            if ticket in self._waiting:  # cancelled before it got a lane
+                del self._waiting[ticket]
+            else:
                 self._busy -= 1
             self._admit()
 

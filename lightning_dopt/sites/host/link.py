@@ -60,7 +60,8 @@ class Link:
         self._name = name
         self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion)
         self.dialer = self._dial()
-        self._ticked, self._awake = time.monotonic(), 0.0
+        self._ticked = time.monotonic()
+        self._awake = 0.0
         self._heard = 0.0
         """When the host gave its last sign, by :meth:`_clock`."""
         self._fed = -math.inf
@@ -78,7 +79,8 @@ class Link:
         self._numbers = count()
         self._requests: dict[str, asyncio.Task[Any]] = {}
         self._moved: dict[str, float] = {}
-        self._news = asyncio.Event()
+        """When each request last made progress, by its number."""
+        self._feed_changed = asyncio.Event()
         self._keeper = asyncio.create_task(self._keep())
 
     @property
@@ -98,10 +100,12 @@ class Link:
             RefusedError: the certificate or the invitation is wrong.
         """
         await self.until(lambda: self._known or self._failure is not None, 2 * CONNECT)
-        if self._failure is not None and (not self._known or self.silence() > SILENCE):
-            raise type(self._failure)(*self._failure.args)
-        if not self._known or self.silence() > SILENCE:
+        if self._known and self.silence() <= SILENCE:
+            return
+        if self._failure is None:
             raise self.dialer.unreachable("no answer")
+        # Each caller gets a copy, since an error collects the traceback of every raise.
+        raise type(self._failure)(*self._failure.args)
 
     async def is_current(self) -> bool:
         """Return whether the mirror is fresh, and has all that the host's answers have shown to this client."""
@@ -115,13 +119,16 @@ class Link:
         return has_caught_up() and time.monotonic() - self._fed < SILENCE
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """Wait until news from the feed make a condition true, but at most ``seconds``."""
+        """Wait until a change of the feed makes a condition true, but at most ``seconds``."""
         deadline = self.loop.time() + seconds
-        while not condition() and (left := deadline - self.loop.time()) > 0:
+        while not condition():
+            left = deadline - self.loop.time()
+            if left <= 0:
+                return
             # Unlike wait_for, this never swallows a cancellation.
-            timer = self.loop.call_later(min(left, 3600.0), self._announce)
+            timer = self.loop.call_later(min(left, 3600.0), self._wake_waiters)
             try:
-                await self._news.wait()
+                await self._feed_changed.wait()
             finally:
                 timer.cancel()
 
@@ -158,7 +165,9 @@ class Link:
             except FAILURES as error:
                 return self.dialer.explain(error)
 
-        task = self._requests[number] = asyncio.create_task(exchange())
+        # The request has a task of its own, so that it can be cancelled when it stalls without cancelling the caller.
+        task = asyncio.create_task(exchange())
+        self._requests[number] = task
         self._moved[number] = self._clock()
         try:
             await asyncio.wait([task])
@@ -199,13 +208,16 @@ class Link:
         """Return the seconds for which this event loop has been awake. A pause of this process is not the host's silence."""
         return self._awake + min(time.monotonic() - self._ticked, 5 * TICK)
 
-    def _announce(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+    def _wake_waiters(self) -> None:
+        self._feed_changed.set()
+        self._feed_changed = asyncio.Event()
 
     def _note(self, headers: Mapping[str, str]) -> None:
-        epoch, sequence = headers[wire.EPOCH], int(headers[wire.SEQUENCE])
-        if epoch != self._needed[0] or sequence > self._needed[1]:
+        """Take over what the headers of an answer say about the host."""
+        epoch = headers[wire.EPOCH]
+        sequence = int(headers[wire.SEQUENCE])
+        needed_epoch, needed_sequence = self._needed
+        if epoch != needed_epoch or sequence > needed_sequence:
             self._needed = epoch, sequence
         self.host_congestion = headers[wire.CONGESTION]
         if wire.SERVED in headers:
@@ -215,9 +227,11 @@ class Link:
             self.served = max(self.served or 0, served - self._served_before)  # answers may overtake each other
 
     async def _keep(self) -> None:
+        """Open a new feed while there is no living one, and end the requests that stall. Runs until the link is closed."""
         try:
             while True:
-                self._awake, self._ticked = self._clock(), time.monotonic()
+                self._awake = self._clock()
+                self._ticked = time.monotonic()
                 now = self._clock()
                 if now - self._feed_heard > SILENCE and now - self._dialed >= REDIAL:
                     self._dialed = now
@@ -243,7 +257,9 @@ class Link:
         self.dialer.abort()
 
     async def _feed(self) -> None:
-        dialer, socket = self._dial(), None
+        """Try once to open a feed, on a connection of its own, and follow it until it ends."""
+        dialer = self._dial()
+        socket = None
         query = {"epoch": self.mirror.epoch, "after": str(self.mirror.sequence)}
         this = asyncio.current_task()
         assert this is not None
@@ -269,7 +285,7 @@ class Link:
                 self._socket = None
                 self._fed = self._feed_heard = -math.inf
                 self._drop_requests()
-                self._announce()
+                self._wake_waiters()
             try:
                 await dialer.close()
             finally:  # the end of an event loop cancels this task twice
@@ -278,16 +294,18 @@ class Link:
 
     def _fail(self, failure: OSError) -> None:
         self._failure = failure
-        self._announce()
+        self._wake_waiters()
 
     async def _follow(self, socket: ClientWebSocketResponse[bool], headers: Mapping[str, str]) -> None:
         """Make this feed the link's only one, and read it until it ends."""
         if self._socket is not None:  # it went silent, as all connections do when this machine gets a new address
             self._drop_requests()
-        self._socket, self._known = socket, True
+        self._socket = socket
+        self._known = True
         self._note(headers)
         self.mirror.begin()
-        decoder, answered = Decoder(), time.monotonic()
+        decoder = Decoder()
+        answered = time.monotonic()
         self._hear_feed()
         while True:
             message = await socket.receive()
@@ -305,9 +323,10 @@ class Link:
                 await socket.send_str("")
 
     def _hear_feed(self) -> None:
+        """Note a sign of life on the calling task's feed, and end all other tries to open one."""
         self._heard = self._feed_heard = self._clock()
         self._failure = None
         for task in self._feeds - {asyncio.current_task()}:
             self._feeds.discard(task)
             task.cancel()
-        self._announce()
+        self._wake_waiters()

@@ -99,7 +99,9 @@ class Listener:
     """
 
     def __init__(self, port: socket.socket, context: ssl.SSLContext, secret: bytes, congestion: str) -> None:
-        self._port, self._context, self._congestion = port, context, congestion
+        self._port = port
+        self._context = context
+        self._congestion = congestion
         self.credential = wire.authorization(secret).encode()
         self.connections: dict[asyncio.BaseProtocol, Connection] = {}
         """Oldest first."""
@@ -140,7 +142,8 @@ class Listener:
         """End the connections that have been quiet for too long."""
         self._forget_closed()
         for connection in self.connections.values():
-            if connection.quiet > (IDLE_SECONDS if connection.admitted else STRANGER_SECONDS):
+            limit = IDLE_SECONDS if connection.admitted else STRANGER_SECONDS
+            if connection.quiet > limit:
                 connection.cut()
 
     async def close(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from .frames import CHANGE, RESET, Frame
-from .index import Index
+from .index import Change, Index
 
 
 class Mirror:
@@ -30,16 +30,31 @@ class Mirror:
         for kind, change in frames:
             if kind == RESET:
                 self._next = Index(floor=change.key)
-            elif kind != CHANGE:
+            elif kind == CHANGE:
+                self._apply_change(change)
+            else:
+                self._end_batch(epoch, change.sequence)
                 complete = True
-                if self._next is not None:
-                    self.index, self._next = self._next, None
-                    self.epoch, self.sequence = epoch, change.sequence
-                    self.appeared += 1
-            elif self._next is not None:
-                self._next.apply(change)
-            elif change.sequence > self.sequence:  # a new feed may repeat the last changes of the one before
-                self.index.apply(change)
-                self.sequence = change.sequence
-                self.appeared += change.length is not None
         return complete
+
+    def _apply_change(self, change: Change) -> None:
+        if self._next is not None:
+            self._next.apply(change)
+            return
+        # A new feed may repeat the last changes of the one before.
+        if change.sequence <= self.sequence:
+            return
+        self.index.apply(change)
+        self.sequence = change.sequence
+        if change.length is not None:
+            self.appeared += 1
+
+    def _end_batch(self, epoch: str, sequence: int) -> None:
+        """Switch to a new index only now that it is whole, so that no reader misses an object."""
+        if self._next is None:
+            return
+        self.index = self._next
+        self._next = None
+        self.epoch = epoch
+        self.sequence = sequence
+        self.appeared += 1

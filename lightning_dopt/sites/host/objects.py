@@ -36,7 +36,8 @@ class Objects:
     """Writes each object aside, flushes it to the disk, and renames it. Only then do clients hear of it."""
 
     def __init__(self, folder: Path) -> None:
-        self.root, self._aside = folder / OBJECTS, folder / UPLOADS
+        self.root = folder / OBJECTS
+        self._aside = folder / UPLOADS
         shutil.rmtree(self._aside, ignore_errors=True)
         self._aside.mkdir()
         self.root.mkdir(exist_ok=True)
@@ -44,7 +45,7 @@ class Objects:
         for key, length in sorted(self._scan("").items()):
             index.apply(Change(0, key, length))
         self.journal = Journal(index)
-        self._held: set[str] = set()
+        self._locked: set[str] = set()
         self._released = asyncio.Event()
         self._folders = threading.Lock()
         """Keeps one thread from removing the empty folder that another has just made."""
@@ -55,15 +56,16 @@ class Objects:
 
     async def write(self, key: str, content: bytes, replace: bool) -> bool:
         """Write an object. Without ``replace``, return ``False`` if it exists."""
-        async with self._holding([key]):
+        async with self._locking([key]):
             written = await asyncio.to_thread(self._write, key, content, replace)
             if written:
-                self.journal.record(key, len(content), content if is_pushed(key, len(content)) else None)
+                pushed = content if is_pushed(key, len(content)) else None
+                self.journal.record(key, len(content), pushed)
         return written
 
     async def adopt(self, key: str, file: Path, length: int, replace: bool) -> bool:
         """:meth:`write` for a file that lies :meth:`aside`."""
-        async with self._holding([key]):
+        async with self._locking([key]):
             written = await asyncio.to_thread(self._publish, key, file, replace)
             if written:
                 self.journal.record(key, length)
@@ -72,7 +74,7 @@ class Objects:
     async def open(self, key: str) -> Opened | None:
         """Open an object; ``None`` if there is none."""
         index = self.journal.index
-        async with self._holding([key]):
+        async with self._locking([key]):
             version = index.entries[key].sequence if key in index.entries else -1
             content = index.content(key)
             if content is not None:
@@ -88,7 +90,7 @@ class Objects:
     async def delete(self, keys: Collection[str]) -> None:
         """Delete those of the objects that exist."""
         deleted: list[str] = []
-        async with self._holding(keys):
+        async with self._locking(keys):
             try:
                 await asyncio.to_thread(self._delete, keys, deleted)
             finally:
@@ -101,22 +103,22 @@ class Objects:
         found = await asyncio.to_thread(self._scan, folder)
         known = self.journal.index.lengths(folder)
         for key in found.keys() ^ known.keys():
-            async with self._holding([key]):
+            async with self._locking([key]):
                 if self.journal.sequence != sequence:  # the difference may be a client's change
                     found = await asyncio.to_thread(self._scan, folder)
                 if (key in found) != (key in self.journal.index.entries):
                     self.journal.record(key, found.get(key))
 
     @contextlib.asynccontextmanager
-    async def _holding(self, keys: Collection[str]) -> AsyncIterator[None]:
+    async def _locking(self, keys: Collection[str]) -> AsyncIterator[None]:
         """Let one request at a time use a key, so that the journal has the order of the disk."""
-        while not self._held.isdisjoint(keys):
+        while not self._locked.isdisjoint(keys):
             await self._released.wait()
-        self._held.update(keys)
+        self._locked.update(keys)
         try:
             yield
         finally:
-            self._held.difference_update(keys)
+            self._locked.difference_update(keys)
             self._released.set()
             self._released = asyncio.Event()
 

@@ -27,12 +27,14 @@ class Ranges:
             if last < start or first > end:
                 apart.append((first, last))
             else:
-                start, end = min(start, first), max(end, last)
+                start = min(start, first)
+                end = max(end, last)
         self.ranges = sorted([*apart, (start, end)])
 
     def missing(self, length: int, part: int) -> list[tuple[int, int]]:
         """Return the offsets below ``length`` that are not in the set, in ranges of at most ``part``."""
-        parts, position = [], 0
+        parts = []
+        position = 0
         for first, last in [*self.ranges, (length, length)]:
             parts += [(start, min(start + part, first)) for start in range(position, first, part)]
             position = last

@@ -34,7 +34,10 @@ CHORES_SECONDS = 1.0
 
 def _is_own_fault(record: logging.LogRecord) -> bool:
     """Keep malformed requests and lost connections out of the terminal."""
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
+    if not record.exc_info:
+        return True
+    _, error, _ = record.exc_info
+    return not isinstance(error, HttpProcessingError | ConnectionError)
 
 
 _log = logging.getLogger("lightning_dopt.host")
@@ -64,7 +67,8 @@ class Host:
         self.folder = Path(folder).expanduser().absolute()
         self.port = port
         self._name = name
-        self._bind, self._congestion = bind, congestion
+        self._bind = bind
+        self._congestion = congestion
         self._identity: Identity | None = None
         self._handlers: Handlers | None = None
         self._started = contextlib.ExitStack()
@@ -89,6 +93,7 @@ class Host:
             thread = threading.Thread(target=self._run, args=(port, identity, ready), name="dopt host", daemon=True)
             thread.start()
             ask_to_end = ready.result()
+            # The stack unwinds in reverse: the thread is asked to end and is joined before its port closes.
             stack.callback(thread.join)
             stack.callback(ask_to_end)
             self._started = stack.pop_all()

@@ -7,6 +7,8 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt_command import RefusalError, as_refusal
 
 from ..stores import RefusedError, Store
@@ -44,32 +46,34 @@ class HostStore(Store):
         self._seen: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
         """How many objects had appeared when each task began its present look at the store."""
 
+    @override
     async def put(self, key: str, data: bytes) -> None:
-        """See :class:`Store`."""
         await self._write("/put", key, data)
 
+    @override
     async def create(self, key: str, data: bytes) -> bool:
-        """See :class:`Store`."""
         return await self._write("/create", key, data)
 
+    @override
     async def get(self, key: str) -> bytes | None:
-        """See :class:`Store`."""
         self._check(key)
-        index, length = await self._index(), None
+        index = await self._index()
+        length = None
         if index is not None and index.knows(key):
             if key not in index.entries:
                 return None
-            content, length = index.content(key), index.entries[key].length
+            content = index.content(key)
+            length = index.entries[key].length
             if content is not None:
                 return content
         return await self._transfers.download(key, length)
 
+    @override
     async def keys(self, folder: str) -> list[str]:
-        """See :class:`Store`."""
         return list(await self.lengths(folder))
 
+    @override
     async def lengths(self, folder: str) -> dict[str, int]:
-        """See :class:`Store`."""
         if folder:
             self._check(folder)
         index = await self._index()
@@ -77,41 +81,43 @@ class HostStore(Store):
             return index.lengths(folder)
         return dict(await self._linked().ask("GET", "/list", {"key": folder}))
 
+    @override
     async def delete(self, keys: Sequence[str]) -> None:
-        """See :class:`Store`."""
         for key in keys:
             self._check(key)
         for start in range(0, len(keys), wire.DELETIONS):
-            await self._linked().ask(
-                "POST", "/delete", {}, data="\n".join(keys[start : start + wire.DELETIONS]).encode()
-            )
+            body = "\n".join(keys[start : start + wire.DELETIONS]).encode()
+            await self._linked().ask("POST", "/delete", {}, data=body)
 
+    @override
     async def changed(self, seconds: float) -> None:
-        """See :class:`Store`. Objects that have appeared during the calling task's last look count too."""
+        """Wait for a new object. One that has appeared during the calling task's last look counts too."""
         link = self._linked()
         seen = self._seen.setdefault(_task(), link.mirror.appeared)
         await asyncio.sleep(0)  # a loop over the mirror must let other tasks run
         await link.until(lambda: link.mirror.appeared != seen, seconds)
         self._seen[_task()] = link.mirror.appeared
 
+    @override
     def silence(self) -> float:
-        """See :class:`Store`."""
         if self._link is None:
             return 0.0
         return self._link.silence()
 
+    @override
     def served(self) -> int | None:
-        """See :class:`Store`. They are counted from this client's first contact to the host's last answer."""
+        """Return the bytes sent to other machines, from this client's first contact to the host's last answer."""
         if self._link is None:
             return None
         return self._link.served
 
+    @override
     async def clock(self) -> float:
-        """See :class:`Store`."""
         return float(await self._linked().ask("GET", "/clock", {}))
 
+    @override
     async def close(self) -> None:
-        """See :class:`Store`. The host then no longer lists this machine."""
+        """Say goodbye, so that the host no longer lists this machine."""
         link, self._link = self._link, None
         if link is not None and not link.is_closed:
             await link.close()
@@ -138,6 +144,7 @@ class HostStore(Store):
             raise RefusedError(f"{self.url}: {key} has {len(data)} bytes; an object may have at most {wire.LARGEST}")
         link = self._linked()
         if self.witness is not None and self.witness not in link.mirror.index.entries:
+            # This updates the mirror, and raises an error if the host no longer has the run.
             await self._index()
         return await self._transfers.upload(path, key, bytes(data))
 

@@ -6,6 +6,8 @@ import asyncio
 import ssl
 from asyncio.sslproto import SSLProtocol
 
+from typing_extensions import override
+
 from . import wire
 from .gate import Gate
 
@@ -19,6 +21,7 @@ class Tls(SSLProtocol):
         super().__init__(asyncio.get_running_loop(), gate, context, waiter=None, server_side=True)  # type: ignore[arg-type]
         self._gate = gate
 
+    @override
     def connection_lost(self, exc: BaseException | None) -> None:
         """Also close the transport above this protocol. Python 3.10 leaves it open, and then warns of it."""
         super().connection_lost(exc)

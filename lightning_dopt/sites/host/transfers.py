@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -56,7 +57,8 @@ class Transfers:
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        self._up, self._down = Lanes(), Lanes()
+        self._up = Lanes()
+        self._down = Lanes()
         self._uploads: dict[tuple[str, str, int, int], str] = {}
         """The names of interrupted uploads, by path, key, and the length and hash of the content."""
         self._downloads: dict[str, _Download] = {}
@@ -90,7 +92,8 @@ class Transfers:
             if not download.replaced:
                 break
             download = _Download(None)
-        content, (epoch, version) = bytes(download.content), download.version
+        content = bytes(download.content)
+        (epoch, version) = download.version
         if epoch == self._link.mirror.epoch:
             self._link.mirror.index.remember(Change(version, key, len(content), content))
         return content
@@ -107,7 +110,9 @@ class Transfers:
             if state["written"] is not None:
                 written = state["written"]
 
-        arrived, most, fruitless = Ranges(), 0, 0
+        arrived = Ranges()
+        most = 0
+        fruitless = 0
         failure: OSError | None = None
         while True:
             if resumes:
@@ -115,11 +120,15 @@ class Transfers:
                 if state["written"] is not None:
                     return bool(state["written"])
                 arrived = Ranges(state["arrived"])
-                fruitless = 0 if arrived.count > most else fruitless + 1
-                most = max(most, arrived.count)
+                if arrived.count > most:
+                    most = arrived.count
+                    fruitless = 0
+                else:
+                    fruitless += 1
                 if fruitless > FRUITLESS:
                     raise failure or as_refusal(OSError(f"the host does not keep the upload of {key}"))
-            failure = await _all(send, arrived.missing(len(data), self._part(len(data), self._link.congestion)))
+            part = self._part(len(data), self._link.congestion)
+            failure = await _all(send, arrived.missing(len(data), part))
             if written is not None:
                 return written
             resumes = True
@@ -138,25 +147,31 @@ class Transfers:
         fruitless = 0
         while not download.has_ended:
             before = download.arrived.count
-            parts = [(0, wire.WHOLE)]
             if download.length:
-                parts = download.arrived.missing(
-                    download.length, self._part(download.length, self._link.host_congestion)
-                )
+                part = self._part(download.length, self._link.host_congestion)
+                parts = download.arrived.missing(download.length, part)
+            else:
+                # The answer to a first small request tells the length.
+                parts = [(0, wire.WHOLE)]
             failure = await _all(fetch, parts)
-            fruitless = 0 if download.arrived.count > before else fruitless + 1
+            if download.arrived.count > before:
+                fruitless = 0
+            else:
+                fruitless += 1
             if failure is not None and fruitless >= FRUITLESS:
                 raise failure
 
     def _part(self, length: int, congestion: str) -> int:
+        """Return the bytes of one request for an object of this length."""
         if congestion == wire.BBR and not self._link.is_relayed:
             return BBR_PART
-        return min(max(-(-length // MOST), wire.WHOLE), PART)
+        return min(max(math.ceil(length / MOST), wire.WHOLE), PART)
 
 
 async def _all(move: Callable[[int, int], Awaitable[None]], parts: Sequence[tuple[int, int]]) -> OSError | None:
     """Move parts, several at once, and return a failure if there was one. It does not disturb the other parts."""
-    waiting, failures = iter(parts), []
+    waiting = iter(parts)
+    failures = []
 
     async def work() -> None:
         for start, end in waiting:
@@ -168,20 +183,26 @@ async def _all(move: Callable[[int, int], Awaitable[None]], parts: Sequence[tupl
                 failures.append(error)
                 return
 
-    await each(lambda _: work(), range(min(MOST, len(parts))), min(MOST, len(parts)))
-    return failures[0] if failures else None
+    workers = min(MOST, len(parts))
+    await each(lambda _: work(), range(workers), workers)
+    if failures:
+        return failures[0]
+    return None
 
 
 async def _receive(download: _Download, start: int, response: ClientResponse, moved: Callable[[], None]) -> None:
     if response.status == 404:
         download.absent = True
         return
-    length, tag = int(response.headers[wire.LENGTH]), response.headers[wire.TAG]
+    length = int(response.headers[wire.LENGTH])
+    tag = response.headers[wire.TAG]
     if download.length not in (None, length) or download.tag not in (None, tag):
         download.replaced = True
         return
     if download.tag is None:
-        download.length, download.tag, download.content = length, tag, bytearray(length)
+        download.length = length
+        download.tag = tag
+        download.content = bytearray(length)
         download.version = response.headers[wire.EPOCH], int(response.headers[wire.VERSION])
     async for block in response.content.iter_any():
         moved()
@@ -196,6 +217,7 @@ async def _blocks(data: bytes, start: int, end: int) -> AsyncIterator[bytes]:
 
 
 def _keep(interrupted: dict[T, Any], key: T, transfer: object) -> None:
+    """Remember an interrupted transfer, and forget the oldest if there are too many."""
     interrupted[key] = transfer
     if len(interrupted) > INTERRUPTED:
         del interrupted[next(iter(interrupted))]

@@ -31,7 +31,8 @@ class Upload:
         """The result of the put or create; ``None`` until then."""
         self.used = time.monotonic()
         self.lock = asyncio.Lock()
-        self._objects, self._file = objects, objects.aside()
+        self._objects = objects
+        self._file = objects.aside()
 
     async def add(self, start: int, data: bytes) -> None:
         """Store a range, and write the object if it is complete.

@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.lightning._private import unwrap_optimizer
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.losses import validation_loss
 from lightning_dopt.strategies.base.meter import exact
-from lightning_dopt.strategies.sites.rounds import SiteRounds, count_of, length_of
+from lightning_dopt.strategies.sites.batches import count_of, length_of
+from lightning_dopt.strategies.sites.rounds import SiteRounds
 
 
 class RoundsCallback(Callback):
@@ -23,21 +25,27 @@ class RoundsCallback(Callback):
     """
 
     def __init__(self, rounds: SiteRounds, loop: TrainerLoop) -> None:
-        self.rounds, self.loop = rounds, loop
+        self.rounds = rounds
+        self.loop = loop
 
+    @override
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Before the first batch of a step, skip the steps that this site has no time for."""
-        if self.rounds.active:
-            if not trainer.global_step:  # the module may have validated by itself
-                self.rounds.add_validation(validation_loss(trainer.callback_metrics))
-            self.rounds.before_step(may_skip=pl_module.automatic_optimization)
-            self.rounds.add_samples(count_of(pl_module, batch), length_of(batch))
+        if not self.rounds.active:
+            return
+        # The module may have validated by itself before the first step.
+        if trainer.global_step == 0:
+            self.rounds.add_validation(validation_loss(trainer.callback_metrics))
+        self.rounds.before_step(may_skip=pl_module.automatic_optimization)
+        self.rounds.add_samples(count_of(pl_module, batch), length_of(batch))
 
+    @override
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """Look for weights that the forward pass has written."""
         if self.rounds.active and pl_module.automatic_optimization:
             self.rounds.before_update(unwrap_optimizer(optimizer))
 
+    @override
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
         """After an optimizer step, send or apply what is due."""
         if not self.rounds.active:
@@ -48,10 +56,12 @@ class RoundsCallback(Callback):
         if self.rounds.after_step(ends=self.loop.in_last_batch):
             pl_module.log_dict({name: exact(value) for name, value in self.rounds.numbers.items()}, on_epoch=False)
 
+    @override
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Validate the run's model; the strategy restores this site's weights after all callbacks."""
         self.rounds.before_validation()
 
+    @override
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Let the last reading have the loss of a validation that the module runs by itself after this hook."""
         before = validation_loss(trainer.callback_metrics)
@@ -63,6 +73,7 @@ class RoundsCallback(Callback):
 
         self.rounds.before_last_reading = report
 
+    @override
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report the loss."""
         if not trainer.sanity_checking:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
@@ -17,33 +18,66 @@ EXPORT = "lightning_dopt.export"
 
 def constants(loop: Loop, tensors: SiteTensors) -> bytes:
     """Return the packed constants on rank 0, from a checkpoint as the loop writes it. Collective."""
-    module, present = loop.module, tensors.present()
+    module = loop.module
+    present = tensors.present()
     names = {id(present[name]): name for name in tensors.names}
+
+    def aliases_in(state: Mapping[str, Any]) -> dict[str, str]:
+        """Return the name of the anchor for each key of a state dict that has one."""
+        return {key: names[id(value)] for key, value in state.items() if id(value) in names}
+
     plain = module.state_dict(keep_vars=True)
     checkpoint = loop.checkpoint_of(plain)
-    state, about = checkpoint["state_dict"], checkpoint.get(EXPORT)
-    aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
-    if not set(tensors.parameters) <= set(aliases.values()):  # the hook has converted weights, or left trained ones out
+    state = checkpoint["state_dict"]
+    # A hook may have converted weights, or left trained ones out.
+    if not set(tensors.parameters) <= set(aliases_in(state).values()):
         state = plain
-        aliases = {key: names[id(value)] for key, value in state.items() if id(value) in names}
-    rest: dict[str, Any] = {}
-    references: dict[str, Any] = {}
-    source, frozen = Pretrained(module), {id(parameter): name for name, parameter in module.named_parameters()}
+    aliases = aliases_in(state)
+
+    about = checkpoint.get(EXPORT)
     adapters_only = about is not None and about.get("kind") == "peft"
-    for key, value in state.items():
-        if key not in aliases and not adapters_only:
-            gathered = whole(value) if isinstance(value, Tensor) else value  # collective, so before the `continue`
-            if not tensors.leads:
-                continue
-            rest[key] = gathered.cpu() if isinstance(gathered, Tensor) else gathered
-            name = frozen.get(id(value))
-            if name is not None and (reference := pretrained.reference(rest[key], name, source.lookup)):
-                references[key] = [name, reference, list(value.shape), str(rest.pop(key).dtype)]
+    untrained = {}
+    if not adapters_only:
+        untrained = {key: value for key, value in state.items() if key not in aliases}
+    source = Pretrained(module)
+    rest, references = _gather(untrained, tensors, source)
     if not tensors.leads:
         return b""
-    kinds = {key: [name, list(state[key].shape), str(state[key].dtype)] for key, name in aliases.items()}
-    stored = {"about": about, "aliases": kinds, "rest": {k: v for k, v in rest.items() if _is_storable(v)}}
-    return trees.pack(stored | {"pretrained": references, "models": source.models})
+    stored = {
+        "about": about,
+        "aliases": {key: [name, list(state[key].shape), str(state[key].dtype)] for key, name in aliases.items()},
+        "rest": {key: value for key, value in rest.items() if _is_storable(value)},
+        "pretrained": references,
+        "models": source.models,
+    }
+    return trees.pack(stored)
+
+
+def _gather(
+    state: Mapping[str, Any], tensors: SiteTensors, source: Pretrained
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return on rank 0 the values that must be stored, and references to those that are pretrained. Collective."""
+    names = {id(parameter): name for name, parameter in tensors.module.named_parameters()}
+    rest: dict[str, Any] = {}
+    references: dict[str, Any] = {}
+    for key, value in state.items():
+        if not isinstance(value, Tensor):
+            rest[key] = value
+            continue
+        # All ranks must gather a sharded tensor, although only the leader keeps it.
+        gathered = whole(value)
+        if not tensors.leads:
+            continue
+        gathered = gathered.cpu()
+        name = names.get(id(value))
+        reference = None
+        if name is not None:
+            reference = pretrained.reference(gathered, name, source.lookup)
+        if reference is None:
+            rest[key] = gathered
+        else:
+            references[key] = [name, reference, list(value.shape), str(gathered.dtype)]
+    return rest, references
 
 
 def _is_storable(value: Any) -> bool:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils.random import key
 from lightning_dopt.data.sampler import PartitionSampler
@@ -38,7 +39,9 @@ def order_of(number: int, size: int, shuffle: bool) -> Tensor:
     # The reversed binary digits give 0, 1/2, 1/4, 3/4, 1/8, and so on.
     start = int(f"{pair:b}"[::-1], 2) * size >> pair.bit_length()
     order = ring.roll(-start)
-    return order.flip(0) if backwards else order
+    if backwards:
+        return order.flip(0)
+    return order
 
 
 class Bookmark:
@@ -49,7 +52,8 @@ class Bookmark:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.reached = path, 0.0
+        self.path = path
+        self.reached = 0.0
         self._starts: dict[str, float] = {}
         self._noted = 0.0
         with suppress(OSError, ValueError, KeyError):  # the rank then begins again, which only repeats samples
@@ -87,6 +91,7 @@ class FirstPassSampler(PartitionSampler):
         self.bookmark = bookmark
         self.start = round(bookmark.start_of(step) * len(self.indices))
 
+    @override
     def __iter__(self) -> Iterator[int]:
         before = self.start + self.epoch * self.length
         for count, index in enumerate(super().__iter__(), before + 1):
@@ -94,5 +99,8 @@ class FirstPassSampler(PartitionSampler):
                 self.bookmark.move_to(count / len(self.indices))
             yield index
 
+    @override
     def _pass(self, k: int) -> Tensor:
-        return super()._pass(k) if k else self.indices
+        if k == 0:
+            return self.indices
+        return super()._pass(k)

@@ -27,10 +27,11 @@ class FrozenWeights:
     """
 
     def __init__(self, tensors: SiteTensors, saved: Mapping[str, Any]) -> None:
-        self._tensors, self._moved = tensors, set(saved.get("moved", ()))
+        self._tensors = tensors
+        self._moved = set(saved.get("moved", ()))
         present = tensors.present()
         self._parameters = [name for name, _ in tensors.module.named_parameters() if name not in tensors.parameters]
-        codes = [name for name, buffer in tensors.module.named_buffers() if _holds_codes(buffer)]
+        codes = [name for name, buffer in tensors.module.named_buffers() if _has_codes(buffer)]
         self._at_start = self._checksums([*self._parameters, *codes])
         self.digests: dict[str, int] = {}
         """The digest of each frozen weight, by name."""
@@ -38,18 +39,31 @@ class FrozenWeights:
         for name in self._at_start:
             values = whole(present[name])  # collective, so on all ranks
             if tensors.leads:
-                self.digests[name] = zlib.crc32(data := _bytes(values))
+                data = _bytes(values)
+                self.digests[name] = zlib.crc32(data)
                 if name not in codes:
                     total.update(name.encode())
                     total.update(data)
-        self.digests |= {name: zlib.crc32(_bytes(t.dequantize())) for name, t in _packed(tensors.module.state_dict())}
-        first = saved.get("digests", {})
-        self.digests |= {name: first[name] for name in self._moved if name in self.digests and name in first}
+        for name, quantized in _packed(tensors.module.state_dict()):
+            self.digests[name] = zlib.crc32(_bytes(quantized.dequantize()))
         self.hash: str = total.hexdigest()
         """Hash of all parameters, by which runs of earlier releases know them."""
         if "digests" in saved:
-            self.hash = saved["frozen"] if first == self.digests else self.hash
-        elif saved and tensors.leads and saved["frozen"] != self.hash:
+            self._resume(saved)
+        elif saved:
+            self._resume_earlier_release(saved)
+
+    def _resume(self, saved: Mapping[str, Any]) -> None:
+        first = saved["digests"]
+        for name in self._moved:
+            if name in self.digests and name in first:
+                self.digests[name] = first[name]
+        if first == self.digests:
+            self.hash = saved["frozen"]
+
+    def _resume_earlier_release(self, saved: Mapping[str, Any]) -> None:
+        """Keep the saved hash. Such a checkpoint does not say which weights had changed, so a difference only warns."""
+        if self._tensors.leads and saved["frozen"] != self.hash:
             self.hash = saved["frozen"]
             rank_zero_warn(
                 f"{OWNER}: the frozen weights are not those that this site began with. Unless your code changes them, as of a "
@@ -75,15 +89,19 @@ class FrozenWeights:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the digests for a checkpoint of rank 0. Not collective."""
-        moved = self._moved | self.moved() if self._tensors.leads else ()
+        moved = set()
+        if self._tensors.leads:
+            moved = self._moved | self.moved()
         return {"frozen": self.hash, "digests": self.digests, "moved": sorted(moved)}
 
 
-def _holds_codes(buffer: Tensor) -> bool:
+def _has_codes(buffer: Tensor) -> bool:
     """Whether a buffer holds quantized weights. Counters and indices, which have 64 bits, and flags may differ between sites."""
-    inexact = buffer.is_floating_point() or buffer.is_complex()
-    narrow = buffer.itemsize == 1 if inexact else buffer.itemsize <= 4 and buffer.dtype != torch.bool
-    return narrow and buffer.numel() > 1 and not buffer.is_quantized
+    if buffer.numel() <= 1 or buffer.is_quantized:
+        return False
+    if buffer.is_floating_point() or buffer.is_complex():
+        return buffer.itemsize == 1
+    return buffer.itemsize <= 4 and buffer.dtype != torch.bool
 
 
 def _packed(state: Mapping[str, Any]) -> Iterator[tuple[str, Tensor]]:
@@ -96,5 +114,6 @@ def _packed(state: Mapping[str, Any]) -> Iterator[tuple[str, Tensor]]:
 
 def _bytes(tensor: Tensor) -> memoryview:
     values = local(tensor)
-    values = values.to(torch.bfloat16) if values.is_floating_point() else values
+    if values.is_floating_point():
+        values = values.to(torch.bfloat16)
     return values.cpu().contiguous().view(-1).view(torch.uint8).numpy().data

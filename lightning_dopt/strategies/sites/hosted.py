@@ -1,4 +1,4 @@
-"""What ``dopt host`` and ``dopt join`` tell the training process that they start, and what it tells them."""
+"""The variables that ``dopt host`` and ``dopt join`` set for the training process, and its answer that it has joined."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ _ALREADY_SO: dict[str, tuple[Any, ...]] = {
 def folder() -> Path | None:
     """Return the folder of the launcher that has started this process; ``None`` if none has."""
     given = os.environ.get(FOLDER)
-    return Path(given) if given else None
+    if not given:
+        return None
+    return Path(given)
 
 
 def is_launched() -> bool:
@@ -62,7 +64,8 @@ def started_at() -> float:
 
 def tell_joined() -> None:
     """Tell a launcher that the run has accepted this machine, so that a restart may help from now on."""
-    if (own := folder()) is not None:
+    own = folder()
+    if own is not None:
         (own / "joined").touch()
 
 
@@ -82,7 +85,9 @@ def store_url(owner: str, url: str | Path | None) -> str:
 
 def _normalized(url: str) -> str:
     path = url.removeprefix("file://")
-    return path.rstrip("/") if "://" in path else os.path.realpath(os.path.expanduser(path))
+    if "://" in path:
+        return path.rstrip("/")
+    return os.path.realpath(os.path.expanduser(path))
 
 
 def site_name() -> str:

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.sites.background import Background
@@ -41,7 +42,8 @@ class Leader:
     tensors: SiteTensors
 
     def __init__(self, timeout: timedelta, signaled: Callable[[], bool]) -> None:
-        self.leads, self.signaled = dist.get_rank() == 0, signaled
+        self.leads = dist.get_rank() == 0
+        self.signaled = signaled
         self.background = Background() if self.leads else None
         self._every = min(1.0, timeout.total_seconds() / 4)
         self._mesh = Mesh(timeout, rank=dist.get_world_size())
@@ -49,7 +51,7 @@ class Leader:
         self._signaled_at: float | None = None
 
     def tell(self, *numbers: int) -> list[int]:
-        """Return the numbers of rank 0. They travel between hosts, so no rank waits for its device. Collective."""
+        """Return the numbers of rank 0. They are sent from CPU memory, so no rank waits for its device. Collective."""
         if self._group is None:
             return list(numbers)
         values = torch.tensor(numbers, dtype=torch.int64, device="cpu")
@@ -77,6 +79,7 @@ class Leader:
         if self.background is None:
             return self._follow()
 
+        # An error of the coroutine is returned, to tell it from one of this thread's collectives, after which no order is sent.
         async def outcome() -> tuple[Any, Exception | None]:
             try:
                 return await make(), None
@@ -93,17 +96,18 @@ class Leader:
         return result
 
     async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
-        """See ``Weights``."""
+        """Gather whole tensors from all ranks."""
         return await self._in_caller("read", list(names), partial(self.tensors.read, names))
 
     async def write(self, tensors: Mapping[str, Tensor]) -> None:
-        """See ``Weights``."""
+        """Overwrite tensors on all ranks."""
         await self._in_caller("write", list(tensors), partial(self.tensors.write, list(tensors), tensors))
 
     async def _in_caller(self, order: str, names: list[str], function: Callable[[], T]) -> T:
         def call() -> T:
             self._order(order, names)
-            return function()
+            with phase(f"{order}_weights"):
+                return function()
 
         assert self.background is not None
         return await self.background.in_caller(call)
@@ -113,14 +117,17 @@ class Leader:
             plain.broadcast((order, value), 0, self._group)
 
     def _idle(self) -> None:
+        """Keep the other ranks from timing out, and end the wait soon after any rank has got a signal."""
         self._order("wait")
-        if self.total(self.signaled())[0] and self._signaled_at is None:
+        (signaled_ranks,) = self.total(self.signaled())
+        if signaled_ranks and self._signaled_at is None:
             self._signaled_at = time.monotonic()
         if self._signaled_at is not None and time.monotonic() - self._signaled_at >= STOP_PATIENCE:
             self._order("stop")
             raise StoppedError
 
     def _follow(self) -> Any:
+        """Take part in the leader's collectives, until it orders this rank to return or to raise."""
         while True:
             message: Any = plain.broadcast(None, 0, self._group)
             order, value = message

@@ -32,7 +32,9 @@ class SiteLoaders:
     """
 
     def __init__(self, number: int, shares: int | None, folder: Path | None = None) -> None:
-        self.number, self.shares, self.folder = number, shares, folder
+        self.number = number
+        self.shares = shares
+        self.folder = folder
         self.run = ""
         """A name of the run, from the time at which this site has joined it."""
         self.began = 0
@@ -57,8 +59,11 @@ class SiteLoaders:
             ValueError: ``shares``, and samples that cannot be divided.
         """
         indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
-        batches = loader.batch_sampler if indexed else None
-        sampler = getattr(batches, "sampler", None) if batches is not None else getattr(loader, "sampler", None)
+        batches = None
+        sampler = getattr(loader, "sampler", None)
+        if indexed and loader.batch_sampler is not None:
+            batches = loader.batch_sampler
+            sampler = getattr(batches, "sampler", None)
         if not indexed or not isinstance(sampler, DistributedSampler):
             self._explain(sampler)
             return loader
@@ -78,7 +83,10 @@ class SiteLoaders:
         """Shuffle as a site does that began at this step of the run."""
         self.began = step
         for sampler, seed in self._samplers:
-            sampler.seed = key(seed, self.number, step) % 2**31 if self.number or step else seed
+            if self.number == 0 and step == 0:
+                sampler.seed = seed
+            else:
+                sampler.seed = key(seed, self.number, step) % 2**31
             if isinstance(sampler, FirstPassSampler) and self.folder is not None and self.run:
                 name = f"{self.run}-{len(sampler.indices)}-{dist.get_rank()}.json"
                 sampler.continue_at(Bookmark(self.folder / "read" / name), step)
@@ -87,6 +95,7 @@ class SiteLoaders:
         """Return a sampler with this rank's part of the samples, in the machine's order."""
         order = order_of(self.number, size, sampler.shuffle)
         if isinstance(sampler, PartitionSampler):
+            # The rank keeps its samples, and sorts them by their place in the machine's order.
             place = torch.empty_like(order).scatter_(0, order, torch.arange(size, device="cpu"))
             indices = sampler.indices[place[sampler.indices].argsort()]
         else:
@@ -103,7 +112,9 @@ class SiteLoaders:
         if isinstance(sampler, PartitionSampler) and not isinstance(sampler, PoissonSampler):
             indices = sampler.indices[in_share[sampler.indices]]
             batch = getattr(batches, "batch_size", 1)
-            length = math.ceil(length / batch) * batch if len(sampler) % batch == 0 else length
+            # An epoch of whole batches stays one.
+            if len(sampler) % batch == 0:
+                length = math.ceil(length / batch) * batch
         elif type(sampler) is DistributedSampler:
             indices = in_share.nonzero().view(-1)[sampler.rank :: sampler.num_replicas]
         else:
@@ -121,6 +132,7 @@ class SiteLoaders:
         )
 
     def _explain(self, sampler: Any) -> None:
+        """Refuse ``shares`` for a loader that stays as it is, or warn that sites may read the same batches."""
         if self.shares is not None:
             raise self._cannot_share("a stream, or a loader without Lightning's DistributedSampler")
         draws = isinstance(sampler, RandomSampler) and sampler.generator is None  # sites have global seeds of their own

@@ -19,10 +19,12 @@ class Pretrained:
 
     def __init__(self, module: nn.Module) -> None:
         hook: Any = getattr(module, "pretrained_weights", None)
-        self.models = [] if hook is not None else _models(module)
+        self.models: list[dict[str, Any]] = []
         """The models in which an export finds the pretrained weights."""
-        self.lookup = from_transformers(self.models, download=False)
-        if hook is not None:
+        if hook is None:
+            self.models = _models(module)
+            self.lookup = from_transformers(self.models, download=False)
+        else:
             weights = cache(hook)
             self.lookup = lambda name: weights().get(name)
 
@@ -32,9 +34,14 @@ def _models(module: nn.Module) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = []
     for path, part in module.named_modules():
         kinds = [kind for kind in type(part).__mro__ if kind.__module__.startswith("transformers.models.")]
-        name = str(getattr(part, "name_or_path", "") or "") if kinds else ""
-        if name and not any(path.startswith(model["prefix"]) for model in found):
-            place = os.path.abspath(name) if os.path.isdir(name) else name
-            revision = getattr(part.config, "_commit_hash", None) or "main"
-            found.append({"prefix": f"{path}.", "class": kinds[0].__name__, "name": place, "revision": revision})
+        if not kinds:
+            continue
+        name = str(getattr(part, "name_or_path", "") or "")
+        is_nested = any(path.startswith(model["prefix"]) for model in found)
+        if not name or is_nested:
+            continue
+        if os.path.isdir(name):
+            name = os.path.abspath(name)
+        revision = getattr(part.config, "_commit_hash", None) or "main"
+        found.append({"prefix": f"{path}.", "class": kinds[0].__name__, "name": name, "revision": revision})
     return found

@@ -50,7 +50,8 @@ class Reporter:
     _writing: asyncio.Future[None]
 
     def __init__(self, site: Site, devices: str, gradient_bytes: int) -> None:
-        self._site, self._store = site, site.client.store
+        self._site = site
+        self._store = site.client.store
         self._gradient_bytes = gradient_bytes
         self.first_step = site.step
         self.counts = readings.Reading(site.options.name, site.member.site, device=devices, step=site.step)
@@ -78,7 +79,8 @@ class Reporter:
 
     def synced(self, waited: float, sent: int) -> None:
         """Update :attr:`counts`, with the seconds and bytes since this process has joined."""
-        site, before = self._site, self.counts
+        site = self._site
+        before = self.counts
         machines = {site.member.number} | {offer.number for offer in site.head.offers}
         ddp_sent = (site.step - before.step) * all_reduce_bytes(self._gradient_bytes, len(machines))
         dropped = site.standing.dropped / site.layout.rounds_per_period  # each fragment counts the samples again
@@ -99,19 +101,19 @@ class Reporter:
         """Note the loss of a validation."""
         self.counts = replace(self.counts, val_loss=loss, val_step=step)
         if not step:  # a later one must not replace it before the next reading
-            self._writing.get_loop().call_soon_threadsafe(self._take, readings.TRAINING, self.counts)
+            self._writing.get_loop().call_soon_threadsafe(self._take_reading, readings.TRAINING, self.counts)
 
     # ------------------------------------------------------------------ in the event loop
 
     async def start(self) -> None:
         """Begin to write readings."""
-        self._take(readings.TRAINING)
+        self._take_reading(readings.TRAINING)
         self._writing = asyncio.ensure_future(self._keep_writing())
 
     async def end(self, state: str) -> None:
         """Write the last reading, unless the store is away."""
         self._writing.cancel()
-        self._take(state)
+        self._take_reading(state)
         if not self._site.client.is_cut_off:
             await self._write()
 
@@ -120,7 +122,7 @@ class Reporter:
         try:
             while True:
                 await asyncio.sleep(self._every)
-                self._take(readings.ALONE if self._site.pace.is_alone else readings.TRAINING)
+                self._take_reading(readings.ALONE if self._site.pace.is_alone else readings.TRAINING)
                 if writing.done():
                     writing = asyncio.ensure_future(self._write())
         finally:
@@ -131,7 +133,7 @@ class Reporter:
         seconds = BUCKET_SECONDS if isinstance(self._store, BucketStore) else readings.EVERY
         return seconds * max(1.0, len(self._site.head.offers) / _FEW_SITES)
 
-    def _take(self, state: str, counts: readings.Reading | None = None) -> None:
+    def _take_reading(self, state: str, counts: readings.Reading | None = None) -> None:
         site = self._site
         now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
         if site.layout.fitted:
@@ -139,9 +141,8 @@ class Reporter:
         if self._store.served() is None:  # the host reaches its store without a link
             now["mbit"] = self._link_speed()
             now["round_trip"] = min([seconds for seconds, _ in self._pings] or site.pace.requests, default=None)
-        self.last = self._kept[next(self._numbers)] = replace(
-            counts or self.counts, time=time.time(), every=self._every, state=state, **now
-        )
+        self.last = replace(counts or self.counts, time=time.time(), every=self._every, state=state, **now)
+        self._kept[next(self._numbers)] = self.last
         readings.thin(self._kept)
 
     def _link_speed(self) -> float | None:
@@ -171,7 +172,9 @@ class Reporter:
             return 0.0
         seconds = time.monotonic() - began
         self._pings.append((seconds, clock + seconds / 2 - time.time()))
-        return min(self._pings)[1]
+        # The shortest round trip gives the most exact difference.
+        _, ahead = min(self._pings)
+        return ahead
 
     def _key(self, number: int) -> str:
         return f"{readings.FOLDER}/{self.counts.start}/{number:010}"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import torch
+from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration
@@ -57,12 +58,12 @@ class SiteResume(ExactResume):
     """The site's state that the present save adds."""
     loaded: dict[str, Any] | None = None
 
+    @override
     def save_state(self, trainer: Trainer) -> dict[str, Any]:
-        """See :class:`ExactResume`."""
         return {**super().save_state(trainer), "site": self.site}
 
+    @override
     def load_state(self, state: dict[str, Any], checkpoint: dict[str, Any]) -> None:
-        """See :class:`ExactResume`."""
         super().load_state(state, checkpoint)
         self.loaded = state.get("site")
 
@@ -109,13 +110,15 @@ class AtSite(BaseStrategy):
         precision_plugin: Precision | None = None,
     ) -> None:
         self.url = hosted.store_url(OWNER, url)
-        given = plans.slow_link() if plan is None else plan
-        self.between: Plan = as_part(OWNER, "plan", given, Plan, plans.published())
+        if plan is None:
+            plan = plans.slow_link()
+        self.between: Plan = as_part(OWNER, "plan", plan, Plan, plans.published())
         """The plan between the sites."""
         check_plan(self.between)
         self.inside = check_choice(OWNER, "inside", inside, ("ddp", "sharded"))
         seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
-        name = name if name is not None else hosted.site_name()
+        if name is None:
+            name = hosted.site_name()
         self.site_options = Options(
             name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds, folder=hosted.folder()
         )
@@ -146,6 +149,7 @@ class AtSite(BaseStrategy):
 
     # ------------------------------------------------------------------ start
 
+    @override
     def setup_environment(self) -> None:
         """Enter the run, before model and data are loaded: a wrong address, secret or plan is refused at once."""
         super().setup_environment()
@@ -157,30 +161,36 @@ class AtSite(BaseStrategy):
                 raise RefusalError(
                     f"{type(callback).__name__}: its trials would train the run of all sites; tune with strategy='auto'"
                 )
-        loop, leader = TrainerLoop(trainer), Leader(self.timeout, self._is_signaled)
+        loop = TrainerLoop(trainer)
+        leader = Leader(self.timeout, self._is_signaled)
         self._rounds = rounds = SiteRounds(loop, self.between, leader, self._run)
         self._callback = RoundsCallback(rounds, loop)
-        url, options = self.url, replace(self.site_options, secret=os.environ.get(SECRET))
+        url = self.url
+        options = replace(self.site_options, secret=os.environ.get(SECRET))
         if trainer.fast_dev_run:
             self._trial = tempfile.TemporaryDirectory()
-            url, options = self._trial.name, Options(options.name, shares=options.shares)
+            url = self._trial.name
+            options = Options(options.name, shares=options.shares)
             rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
         self.began_earlier = rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
         self._undo_watch = rounds.loaders.watch(trainer)
 
+    @override
     def setup(self, trainer: Any) -> None:
         """Let the rounds come before all callbacks, so that these see their result."""
         super().setup(trainer)
         if self._callback is not None:
             trainer.callbacks.insert(0, self._callback)
 
+    @override
     def process_dataloader(self, dataloader: object) -> object:
         """Give a training loader this site's order or share."""
         if self._rounds is not None and self._rounds.loaders.training:
             dataloader = self._rounds.loaders.adapt(dataloader)
         return super().process_dataloader(dataloader)
 
+    @override
     def _start_training(self) -> None:
         """Join with the module as checkpoints and the user's hooks have left it."""
         super()._start_training()
@@ -188,9 +198,12 @@ class AtSite(BaseStrategy):
         saved, self._resume.loaded = self._resume.loaded, None
         self._rounds.join(saved, self._resume.reseed, self.ledger)
 
+    @override
     def _warn_at_start(self) -> None:
-        counted = self._trainer.lightning_module.automatic_optimization
-        if counted and (advice := few_rounds(self.between, self._trainer.estimated_stepping_batches)):
+        if not self._trainer.lightning_module.automatic_optimization:
+            return
+        advice = few_rounds(self.between, self._trainer.estimated_stepping_batches)
+        if advice:
             rank_zero_warn(advice)
 
     def _is_signaled(self) -> bool:
@@ -208,6 +221,7 @@ class AtSite(BaseStrategy):
             _private.received_sigterm(self._trainer)
             raise SIGTERMException from None
 
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Look for weights that hooks have written since the last step, then run the module's training step."""
         if self._rounds is not None and self._rounds.active:
@@ -220,12 +234,14 @@ class AtSite(BaseStrategy):
     def _has_all_ranks(self) -> bool:
         return self.world_size == 1 or not self.interrupted
 
+    @override
     def on_validation_end(self) -> None:
         """Continue with the site's own weights."""
         super().on_validation_end()
         if self._rounds is not None:
             self._rounds.after_validation()
 
+    @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The state dict of the run's model after the last round. Collective during ``fit``."""
         rounds = self._rounds
@@ -236,6 +252,7 @@ class AtSite(BaseStrategy):
     def _inner_state_dict(self) -> dict[str, Any]:
         return super().lightning_module_state_dict()
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Save the run's model, and in the file of rank 0 what only this site knows."""
         rounds = self._rounds
@@ -245,17 +262,20 @@ class AtSite(BaseStrategy):
             super().save_checkpoint(checkpoint, filepath, storage_options)
         finally:
             # Frees the copy of the weights; the rest serves checkpoints that are saved later.
-            self._resume.site = self._resume.site and {**self._resume.site, "own": None}
+            if self._resume.site:
+                self._resume.site = {**self._resume.site, "own": None}
 
     # ------------------------------------------------------------------ end
 
+    @override
     def finish_training(self) -> None:
         """Leave the run's model in the module of every rank."""
         if self._rounds is not None and self._rounds.active and not self.interrupted:
             self._rounds.finish()
-            self._resume.site = self._rounds.own_state(False)
+            self._resume.site = self._rounds.own_state(collective=False)
         super().finish_training()
 
+    @override
     def teardown(self) -> None:
         """Say goodbye if training was interrupted, and release the store."""
         rounds, self._rounds = self._rounds, None
@@ -325,11 +345,14 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     _engine_class = MachineEngine
 
     @classmethod
+    @override
     def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`ShardedSiteStrategy` for ``inside="sharded"``, which needs another base class in Lightning."""
-        is_sharded = cls is SiteStrategy and options.get("inside") == "sharded"
-        return ShardedSiteStrategy(*args, **options) if is_sharded else None
+        if cls is SiteStrategy and options.get("inside") == "sharded":
+            return ShardedSiteStrategy(*args, **options)
+        return None
 
+    @override
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         if self.inside == "sharded":
             raise RefusalError(f"{type(self).__name__}(inside='sharded'): derive this class from ShardedSiteStrategy")
@@ -337,21 +360,29 @@ class SiteStrategy(AtSite, ReplicaStrategy):
             raise RefusalError(f"{OWNER}(sharding={sharding!r}): has no effect without inside='sharded'")
         return {"start_method": start_method}
 
+    @override
     def set_world_ranks(self) -> None:
         """Several ranks average their gradients in every step."""
-        self.plan = Plan([Sync(what="gradients")] if self.num_nodes * self.num_processes > 1 else [])
+        if self.num_nodes * self.num_processes > 1:
+            self.plan = Plan([Sync(what="gradients")])
+        else:
+            self.plan = Plan([])
         super().set_world_ranks()
 
     @property
     def _ranks_are_equal(self) -> bool:
         """Whether all hold the run's model, or there is one. Then their mean would only be another copy."""
-        return bool(self._rounds and self._rounds.active and (self.world_size == 1 or self._rounds.tensors.shown))
+        if self._rounds is None or not self._rounds.active:
+            return False
+        return self.world_size == 1 or self._rounds.tensors.shown
 
+    @override
     def before_validation(self) -> None:
         """Swap the mean of the ranks in, if they may differ."""
         if not self._ranks_are_equal:
             super().before_validation()
 
+    @override
     def _inner_state_dict(self) -> dict[str, Any]:
         if self._ranks_are_equal and self.store.accepts_live_views:
             return self._trainer.lightning_module.state_dict()
@@ -363,6 +394,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
 class ShardedSiteStrategy(AtSite, ShardedStrategy):
     """A site with FSDP2 over its ranks, as ``SiteStrategy(inside="sharded")`` creates it. See :class:`SiteStrategy`."""
 
+    @override
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         self.inside = "sharded"
         if start_method != "popen":

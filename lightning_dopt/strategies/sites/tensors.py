@@ -1,4 +1,4 @@
-"""The tensors of a module as whole tensors on the host of rank 0, whether ranks replicate or shard them."""
+"""The tensors of a module as whole tensors in the CPU memory of rank 0, whether ranks replicate or shard them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def is_sharded(tensor: Tensor) -> bool:
 def local(tensor: Any) -> Tensor:
     """Return this rank's part of a tensor as real numbers, without repeated memory; writing to it changes the tensor."""
     detached = tensor.detach()
-    return distinct(real(detached.to_local() if is_sharded(detached) else detached))
+    if is_sharded(detached):
+        detached = detached.to_local()
+    return distinct(real(detached))
 
 
 def whole(tensor: Any) -> Tensor:
@@ -52,7 +54,8 @@ class SiteTensors:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self.module, self.leads = module, dist.get_rank() == 0
+        self.module = module
+        self.leads = dist.get_rank() == 0
         self._reshard()
         saved = set(module.state_dict(keep_vars=True))
         buffers = {n: b for n, b in module.named_buffers() if n in saved and has_mean(b)}
@@ -62,7 +65,9 @@ class SiteTensors:
         double = any(local(p).dtype == torch.float64 for p in trained.values())
         self.dtype = torch.float64 if double else torch.float32
         self._own: dict[str, Tensor] | None = None
+        """This rank's own weights, while the module has those of :meth:`show`."""
         self._shown: list[int] = []
+        """The hashes of the shown parameters."""
         self._values: Mapping[str, Tensor] = {}
         if self.leads:
             self._check_host()
@@ -109,8 +114,9 @@ class SiteTensors:
                 )
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Return whole tensors on the host of rank 0, which may be views of the live ones; nothing on other ranks."""
-        present, found = self.present(), {}
+        """Return whole tensors in the CPU memory of rank 0, which may be views of the live ones; nothing on other ranks."""
+        present = self.present()
+        found = {}
         for name in names:
             tensor = whole(present[name])
             if self.leads:
@@ -148,11 +154,12 @@ class SiteTensors:
         return self._own is not None
 
     def show(self, values: Mapping[str, Tensor]) -> None:
-        """Put ``values`` of rank 0 into the module until :meth:`hide`. The site's own weights wait on the host."""
+        """Put ``values`` of rank 0 into the module until :meth:`hide`. The site's own weights wait in CPU memory."""
         present = self.present()
         self._own = {name: local(present[name]).to("cpu", copy=True) for name in self.names}
         self.write(self.names, values)
-        self._shown, self._values = self._digests(), values
+        self._shown = self._digests()
+        self._values = values
 
     def hide(self, agree: bool = True) -> bool:
         """Restore the site's own weights, unless the user's code has written others meanwhile. Collective with ``agree``.
@@ -165,17 +172,22 @@ class SiteTensors:
             return False
         # Digests first, since comparing values gathers the whole model.
         written = agree and _on_any_rank(self._digests() != self._shown) and _on_any_rank(self._differs())
-        present, self._values = self.present(), {}
-        for name, values in {} if written else own.items():
-            local(present[name]).copy_(values)
+        present = self.present()
+        self._values = {}
+        if not written:
+            for name, values in own.items():
+                local(present[name]).copy_(values)
         return written
 
     def _differs(self) -> bool:
         """Return on rank 0 whether the parameters differ from the shown ones by more than rounding."""
-        pairs = ((now, self._values[name]) for name in self.parameters for now in self.read([name]).values())
-        return (
-            sum(not same_but_for_rounding(now, shown.to(now.dtype)) for now, shown in pairs) > 0
-        )  # not any(): all ranks must read all
+        differs = False
+        # The loop must not end early, since each read is collective and only rank 0 sees a difference.
+        for name in self.parameters:
+            for now in self.read([name]).values():
+                if not same_but_for_rounding(now, self._values[name].to(now.dtype)):
+                    differs = True
+        return differs
 
     def _digests(self) -> list[int]:
         present = self.present()
@@ -204,25 +216,41 @@ class SiteTensors:
         """
         self.show(values)
         try:
-            state, present, own = dict(state_dict()), self.present(), self._own or {}
-            names = {place: name for name, tensor in present.items() if (place := _place(tensor))}
-            keys: dict[str | None, list[str]] = {}
-            for key, value in state.items():
-                if isinstance(value, Tensor):
-                    keys.setdefault(names.get(_place(value) or (0, 0)), []).append(key)
-            for name in sorted(keys, key=lambda name: name in own):  # views of trained tensors are among the first
-                is_constant = name not in own and isinstance(present.get(name or ""), nn.Parameter)
-                state |= {key: state[key].clone() for key in keys[name] if not is_constant}
-                if name is not None and name in own:
+            state = dict(state_dict())
+            present = self.present()
+            own = self._own or {}
+            keys = _keys_by_tensor(state, present)
+            # Unknown entries may be views of trained tensors, so they are copied before any of those is restored.
+            for name in sorted(keys, key=lambda name: name in own):
+                is_frozen = name not in own and isinstance(present.get(name), nn.Parameter)
+                if not is_frozen:
+                    state |= {key: state[key].clone() for key in keys[name]}
+                if name in own:
                     local(present[name]).copy_(own.pop(name))
             return state
         finally:
             self.hide(agree=False)
 
 
+def _keys_by_tensor(state: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> dict[str, list[str]]:
+    """Group the keys of a state dict by the name of the tensor with the same memory; it is empty if none has."""
+    names = {_place(tensor): name for name, tensor in tensors.items()}
+    names.pop(None, None)
+    keys: dict[str, list[str]] = {}
+    for key, value in state.items():
+        if isinstance(value, Tensor):
+            name = names.get(_place(value), "")
+            keys.setdefault(name, []).append(key)
+    return keys
+
+
 def _place(tensor: Any) -> tuple[int, int] | None:
-    part = tensor.to_local() if is_sharded(tensor) else tensor
-    return (part.data_ptr(), part.numel()) if part.layout == torch.strided and part.numel() else None
+    """Return the address and the length of this rank's part of a tensor; ``None`` if it is sparse or empty."""
+    if is_sharded(tensor):
+        tensor = tensor.to_local()
+    if tensor.layout != torch.strided or not tensor.numel():
+        return None
+    return tensor.data_ptr(), tensor.numel()
 
 
 def _on_any_rank(value: bool) -> bool:
@@ -232,4 +260,6 @@ def _on_any_rank(value: bool) -> bool:
 
 
 def _shape(tensor: Tensor) -> tuple[int, ...]:
-    return tuple(tensor.shape if is_sharded(tensor) else local(tensor).shape)
+    if is_sharded(tensor):
+        return tuple(tensor.shape)
+    return tuple(local(tensor).shape)

@@ -1,0 +1,140 @@
+"""How a site changes from rounds through the store to rounds alone when the store is silent, and back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from .alone import Alone, Apart
+from .patience import CutOffError
+from .reunion import Reunion
+from .rounds import PendingRound, StoreRounds
+
+
+class Outages:
+    """Trains a copy of the anchors (:mod:`.alone`), while a background task tries to return to the run (:mod:`.reunion`).
+
+    Args:
+        rounds: The site's rounds through the store, which rest during an outage.
+    """
+
+    def __init__(self, rounds: StoreRounds) -> None:
+        self.rounds = rounds
+        self.counter = rounds.counter
+        self.live = rounds.live
+        self.pace = rounds.pace
+        self.history = rounds.history
+        self.client = rounds.client
+        self.alone: Alone | None = None
+        """The site's own model; ``None`` while it takes part in the run."""
+        self.has_given_up = False
+        """Whether the site has ended without the store."""
+        self._reunion: asyncio.Future[None] | None = None
+
+    # ------------------------------------------------------------------ leaving
+
+    async def begin(self, waited_for: asyncio.Future[Any]) -> None:
+        """Begin to take rounds without the store, after the site has stopped waiting for a task."""
+        pending = list(self.rounds.pending)
+        self.rounds.pending.clear()
+        # The history keeps the run's anchors, and follows the run again once the store answers.
+        anchors = {fragment: anchor.copy() for fragment, anchor in self.history.anchors.items()}
+        head = self.history.head
+        was_catching_up = not pending or waited_for is not pending[0].outcome
+        if was_catching_up:
+            self.counter.jump_to(head.reached)
+        alone = Alone(self.rounds.layout, anchors, Apart(head.reached, head.samples), self.counter.step)
+        if head.setting is not None:
+            alone.keep_interval(head.setting.turn)
+        self.start(alone, self._finish_pending(waited_for, pending))
+
+        if was_catching_up:
+            # The live weights belong to an earlier record.
+            await self.live.restart(anchors)
+        else:
+            # The changes that the site has sent are still in its live weights.
+            for each in pending:
+                self.live.give_back(each.fragments, each.work)
+        if not self.rounds.ended:
+            self.client.warn(
+                f"step {self.counter.step}: {self.client.store.url} does not answer; trains on alone until it does"
+            )
+
+    def start(self, alone: Alone, unfinished: Coroutine[Any, Any, None] | None = None) -> None:
+        """Train this model from now on. The return to the run begins with the ``unfinished`` work."""
+        self.alone = alone
+        self.pace.stop_watching()
+        self.pace.is_alone = True
+        reunion = Reunion(alone, self.rounds.sender, self.counter)
+        self._reunion = self.pace.tasks.spawn(reunion.run(unfinished))
+
+    async def _finish_pending(self, waited_for: asyncio.Future[Any], pending: Sequence[PendingRound]) -> None:
+        """Apply to the run's anchors the rounds that were in flight when the store fell silent."""
+        await waited_for
+        for each in pending:
+            outcome = await each.outcome
+            if outcome is not None and outcome.record.parent == self.history.head.digest:
+                await self.history.apply(outcome.record, outcome.result)
+
+    # ------------------------------------------------------------------ rounds alone
+
+    async def take_due(self) -> None:
+        """Take the rounds up to the present step."""
+        assert self.alone is not None
+        while self.alone.round.step <= self.counter.step:
+            await self._take_round(self.alone)
+
+    async def take_last(self) -> None:
+        """Bring the last steps into the site's own model."""
+        assert self.alone is not None
+        while self.live.has_work:
+            await self._take_round(self.alone)
+
+    async def _take_round(self, alone: Alone) -> None:
+        step = self.counter.step
+        fragments = alone.round.fragments
+        work = self.live.take_work(fragments)
+        finite = True
+        if work.samples or work.written:
+            for fragment in fragments:
+                finite &= await alone.outer_step(fragment, await self.live.read(fragment), step, work.written)
+                await self.live.write(fragment, alone.anchors[fragment].values)
+        samples = work.samples
+        if not finite:
+            samples = 0.0
+            self.rounds.standing.spoiled = True
+        self.rounds.standing.checked(finite, self.rounds.member.options.name, step)
+        alone.advance(samples, step, self.client.is_cut_off)
+
+    # ------------------------------------------------------------------ returning
+
+    @property
+    def can_rejoin(self) -> bool:
+        """Whether the run has taken over what this site trained alone, or does without it."""
+        return self._reunion is not None and self._reunion.done()
+
+    async def wait_for_reunion(self) -> None:
+        """Wait after the last step until the site :attr:`can_rejoin`, or :attr:`has_given_up`."""
+        assert self._reunion is not None
+        if self.client.is_cut_off:
+            self.client.warn(f"has nothing left to train, and waits for {self.client.store.url} to end with one model")
+        try:
+            await self.rounds.patience.at_the_end(self._reunion)
+        except CutOffError:
+            self._reunion.cancel()
+            self.has_given_up = True
+
+    async def rejoin(self) -> None:
+        """Continue from the run's model."""
+        assert self._reunion is not None
+        self._reunion.result()  # raises its error
+        self._reunion = None
+        self.alone = None
+        self.pace.is_alone = False
+        for anchor in self.history.anchors.values():
+            anchor.clear_feedback()
+        await self.live.restart(self.history.anchors)
+        await self.rounds.snapshots.follow_order()
+        self.counter.jump_to(self.history.head.reached)
+        self.pace.watch(late=True)

@@ -1,0 +1,117 @@
+"""The record that a closer proposes, from the offers that it has checked. No communication."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from . import closing, fitting, log
+from .log import Offer, Record
+from .member import Member
+
+
+class Proposal:
+    """Weighs the offers of a round, and decides all else that its record says.
+
+    Args:
+        member: This site.
+        parent: Record of the previous round.
+        own: This site's offer.
+        offers: The checked offers, on time or late.
+        behind: Numbers of the sites that are trying to catch up, according to their heartbeats.
+    """
+
+    def __init__(self, member: Member, parent: Record, own: Offer, offers: Sequence[Offer], behind: set[int]) -> None:
+        self.member = member
+        self.layout = member.layout
+        self.parent = parent
+        self.own = own
+        self.step = own.step
+        self.round = self.layout.round_after(parent)
+        self.on_time = [offer for offer in offers if offer.step == self.step]
+        late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
+        self.listed = closing.weighed([*self.on_time, *late], self.step, self.round.period)
+        # A run ends with the plain mean.
+        is_tail = all(offer.reached < self.step for offer in self.on_time)
+        if self.layout.fitted and not is_tail:
+            self.listed = closing.stretched(self.listed)
+        self.counted = [offer for offer in self.listed if offer.weight]
+        self.counted_on_time = [offer for offer in self.counted if offer.step == self.step]
+        # A record takes one returning site. Any other offers again in the next round.
+        self.returning = next((offer for offer in self.on_time if offer.returns and not offer.problem), None)
+        caught_up = {offer.number for offer in self.on_time if offer.samples or offer.returns}
+        self.has_site_behind = bool(behind - caught_up)
+
+    def record(self, means: bool, stopped: bool, time: float) -> Record:
+        """Return the record; see :class:`~.log.Record` for the arguments."""
+        # Means would round written weights.
+        if any(offer.written for offer in self.counted):
+            means = False
+        record = Record(
+            step=self.step,
+            parent=self.parent.digest,
+            offers=self.listed,
+            reached=self._reached(),
+            step_seconds=closing.fastest(self.counted_on_time),
+            fingerprint=closing.common_fingerprint(self.on_time, len(self.own.fingerprint)),
+            means=means and bool(self.counted),
+            tail_rounds=self.parent.tail_rounds + 1,
+            tail_bytes=self.parent.tail_bytes + self._replay_bytes(means),
+            last=stopped or self._all_are_done(),
+            stopped=stopped,
+            time=round(time, 1),
+        )
+        if self._needs_snapshot(record):
+            fastest_uploader = max(self.counted_on_time, key=lambda offer: offer.upload, default=self.own)
+            record = replace(record, snapshot=fastest_uploader.site, tail_rounds=0, tail_bytes=0)
+        # Sites of earlier releases could not read the newer fields.
+        if self.member.format < 2:
+            return record
+        return self._with_format_2(record)
+
+    def _reached(self) -> int:
+        steps = [self.parent.reached, min(self.own.reached, self.step)]
+        steps += [offer.reached for offer in self.counted]
+        if self.returning is not None:
+            steps.append(self.returning.reached)
+        return max(steps)
+
+    def _all_are_done(self) -> bool:
+        readable = [offer for offer in self.on_time if offer.problem != log.DAMAGED or offer.site == self.own.site]
+        return all(offer.done for offer in readable)
+
+    def _replay_bytes(self, means: bool) -> int:
+        """Return the bytes that a site downloads to replay this round."""
+        if means:
+            nbytes = sum(piece.mean_bytes for piece in self.round.pieces)
+        else:
+            nbytes = sum(piece.of(offer).nbytes for piece in self.round.pieces for offer in self.counted)
+        if self.returning is not None and self.returning.share:
+            nbytes += self.layout.snapshot_bytes
+        return nbytes
+
+    def _needs_snapshot(self, record: Record) -> bool:
+        if record.last:
+            return True
+        # New snapshots would delete the one that a site is downloading, and the rounds that it is about to replay.
+        if self.has_site_behind:
+            return False
+        return record.tail_rounds >= closing.SNAPSHOT_ROUNDS and record.tail_bytes >= self.layout.snapshot_bytes
+
+    def _with_format_2(self, record: Record) -> Record:
+        """Add the samples, the returning site, the setting of the next round, and the number of replicas."""
+        layout = self.layout
+        # The offers of each fragment count the same samples again.
+        samples = self.parent.samples + sum(offer.samples for offer in self.counted) / layout.rounds_per_period
+        if self.returning is not None:
+            record = replace(record, returned=self.returning.site)
+            samples += self.returning.samples_alone
+        if layout.fitted:
+            present = layout.setting_after(self.parent)
+            setting = fitting.choose(
+                present, layout.slots, self.counted_on_time, record.step_seconds, record.reached, self.has_site_behind
+            )
+            record = replace(record, setting=setting)
+        if layout.fragments[0].sender.inner != "sgd":
+            record = replace(record, replicas=closing.replicas(self.counted))
+        return replace(record, samples=samples)

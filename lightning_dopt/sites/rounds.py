@@ -1,0 +1,288 @@
+"""The rounds that a site takes through the store: when it sends a fragment, and how it applies the result.
+
+Training waits for everything in this file. :mod:`.sender` has the part between send and apply, which runs in the background.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
+
+from torch import Tensor
+
+from lightning_dopt.sync.apply import Lerp
+from lightning_dopt.sync.ladder import Rung
+
+from .anchors import fingerprint
+from .fragments import Fragment
+from .layout import Round
+from .live import Live, Work
+from .log import Offer, Record
+from .pace import Pace
+from .patience import Patience
+from .sender import Outcome, Sender
+from .snapshot_writer import SnapshotWriter
+from .standing import Standing
+from .steps import StepCounter
+
+
+@dataclass
+class PendingRound:
+    """A round that this site has begun, and has not applied."""
+
+    fragments: list[Fragment]
+    work: Work
+    sent: dict[Fragment, Tensor] | None
+    """The values that were sent, if their merge needs them; ``None`` if the offer only says that this site is there."""
+    outcome: asyncio.Future[Outcome | None]
+    """``None`` if the offer was made ahead of its round, and then withdrawn."""
+
+
+class StoreRounds:
+    """Sends and applies the rounds of a site. Its coroutines raise :class:`~.patience.CutOffError` if the store stays silent.
+
+    Args:
+        counter: The steps of this site.
+        live: The live tensors.
+        pace: Pace of this site, with its history and its tasks.
+        standing: Follows this site's offers.
+    """
+
+    def __init__(self, counter: StepCounter, live: Live, pace: Pace, standing: Standing) -> None:
+        self.counter = counter
+        self.live = live
+        self.pace = pace
+        self.standing = standing
+        self.history = pace.history
+        self.member = pace.member
+        self.client = pace.client
+        self.layout = pace.member.layout
+        self.sender = Sender(pace, standing)
+        self.snapshots = SnapshotWriter(pace.history, pace.tasks)
+        self.patience = Patience(pace)
+        self.pending: deque[PendingRound] = deque()
+        """Oldest first. Only a slow site has several."""
+        self._announced_rung: Rung | None = None
+
+    @property
+    def ended(self) -> bool:
+        """Whether there is nothing left to train."""
+        return self.counter.step >= self.counter.end or self.history.stopped
+
+    @property
+    def next_event(self) -> int:
+        """The step at which this site applies its oldest pending round, or else sends the next."""
+        due = self.history.round
+        if self.pending:
+            return due.step + due.delay
+        return due.step
+
+    async def take_due(self) -> None:
+        """Apply the pending rounds that are due, and then send those that are."""
+        while self.pending and self._applies_now():
+            await self._apply()
+        while not self.pending and self.counter.step >= self.history.round.step and not self.history.stopped:
+            due = self.history.round
+            await self._send(due)
+            if not due.delay:
+                await self._apply()
+        # A slow site cannot offer during its next step. It offers now, so that rounds stay as short as without it.
+        if self.pace.offers_ahead and not self.ended:
+            for due in self._rounds_during_next_step():
+                await self._send(due)
+
+    async def take_last(self) -> None:
+        """Apply all pending rounds, and take part in the next round of each fragment that has changed since."""
+        while self.pending:
+            await self._apply()
+        while not self.history.stopped and self._needs_last_round(self.history.round.earlier):
+            await self._send(self.history.round)
+            await self._apply()
+
+    # ------------------------------------------------------------------ send
+
+    async def _send(self, due: Round) -> None:
+        """Begin the next round that is not pending."""
+        self.pace.stop_watching()
+        fragments = due.fragments
+        if any(pending.fragments == fragments for pending in self.pending):
+            # The last change of these fragments is still pending, so this offer only says that the site is there.
+            outcome = self._start(self._offer(due, Work(), ()), {})
+            self.pending.append(PendingRound(fragments, Work(), None, outcome))
+            return
+
+        work = self._take_work(due)
+        offer = self._offer(due, work, fingerprint(self.history.anchors[fragment] for fragment in fragments))
+        # These are copies, since training continues while they are encoded.
+        values = {fragment: await self.live.read(fragment) for fragment in fragments}
+        sent = {fragment: flat for fragment, flat in values.items() if fragment.merge.needs_sent}
+        self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values)))
+
+    def _take_work(self, due: Round) -> Work:
+        work = self.live.take_work(due.fragments)
+        keeps_own_weights = self.pace.has_stepped and isinstance(due.fragments[0].merge, Lerp)
+        # Such weights differ from the anchors even without training, and only an offer with samples has pieces.
+        if not work.samples and (keeps_own_weights or work.written):
+            return Work(samples=1.0, steps=due.period, written=work.written)
+        return work
+
+    def _offer(self, due: Round, work: Work, anchor_values: tuple[float, ...]) -> Offer:
+        """Return this site's offer, with ``anchor_values`` as its fingerprint."""
+        step = self.counter.step
+        is_tail = self.ended and step < due.step
+        offer = Offer(
+            site=self.member.site,
+            name=self.member.options.name,
+            step=due.step,
+            reached=step if is_tail else due.step,
+            samples=work.samples,
+            steps=work.steps,
+            loss=self.live.loss if math.isfinite(self.live.loss) else None,
+            step_seconds=self.pace.step_seconds,
+            dropped=self.standing.dropped,
+            done=step >= self.counter.end and not self._needs_last_round(due.following_earlier),
+            written=work.written,
+            parent=self.history.head.digest,
+            fingerprint=anchor_values,
+        )
+        if not self.layout.fitted:
+            return offer
+        masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes
+        # No later round would make up for what signs leave out of the last change.
+        signs = due.signs and not masked and not is_tail
+        return replace(self.pace.with_times(offer), signs=signs, masked=masked)
+
+    def _start(self, offer: Offer, values: dict[Fragment, Tensor]) -> asyncio.Future[Outcome | None]:
+        """Hand an offer to the sender, which takes it through its round in the background."""
+        tasks = self.pace.tasks
+        if not self.pending:
+            return tasks.spawn(self.sender.round(offer, values, is_early=offer.reached > self.counter.step))
+        # An offer names the record before its round, so this one has to wait for the last pending round.
+        last_step = self.counter.expected_end - 1
+        return tasks.spawn(self.sender.round_after(self.pending[-1].outcome, offer, values, last_step))
+
+    # ------------------------------------------------------------------ apply
+
+    async def _apply(self) -> None:
+        """Wait for the oldest pending round, take its outer step, and merge the new anchors into the live weights."""
+        history = self.history
+        # The round stays pending during the wait: if the store is silent, the site takes its work back from there.
+        outcome = await self.patience.for_a_round(self.pending[0].outcome)
+        if outcome is None:
+            await self._withdraw()
+            return
+        pending = self.pending.popleft()
+        record = outcome.record
+        own = record.on_time.get(self.member.site)
+        was_late = own is None
+        keeps_steps = self._keeps_later_steps(pending, record, own)
+        self._note_result(own)
+
+        # This comes before the outer step, since it may copy the old anchors.
+        sent = self._values_at_send(pending)
+        stepped = await self.patience.for_a_round(history.apply(record, outcome.result, compare=True))
+        if stepped:
+            for fragment in pending.fragments:
+                await self.live.merge(history.anchors[fragment], sent.get(fragment), keeps_steps)
+            await self.snapshots.follow_order()
+
+        # A site that was late, or that has loaded a snapshot instead of taking the step, may be behind the run.
+        if not stepped or not outcome.allows_offer_ahead(self.member.site):
+            await self._withdraw()
+        if not stepped or was_late:
+            await self.patience.for_a_round(history.catch_up())
+        has_moved_on = history.head is not record
+        # Later rounds, and the model of a returning site, have changed anchors that the merge above has not seen.
+        if has_moved_on or record.merged is not None:
+            await self.live.restart(history.anchors)
+        if pending.work.written and (has_moved_on or not keeps_steps):
+            self.client.warn(
+                f"step {record.step}: its written weights were not counted; it continues from the run's model"
+            )
+
+        self.counter.jump_to(history.head.reached)
+        self.pace.compare(None if has_moved_on else own)
+        self.pace.watch(late=was_late)
+        self._announce_rung()
+
+    def _keeps_later_steps(self, pending: PendingRound, record: Record, own: Offer | None) -> bool:
+        """Return whether the steps since the send stay in the live weights. Otherwise the new anchors replace them."""
+        # Weights from before and after a write must not be mixed.
+        if pending.work.written or record.is_written:
+            return own is not None and own.weight > 0
+        if self.standing.not_finite:
+            return False
+        return own is None or not own.problem
+
+    def _note_result(self, own: Offer | None) -> None:
+        """Tell standing and pace how this site's offer has fared; ``None`` means that it was late."""
+        if self.standing.not_finite:
+            self.standing.spoiled = True
+        if own is None:
+            self.pace.falls_behind()
+        elif own.samples:  # an offer without pieces says nothing about the link
+            self.pace.keeps_up()
+
+    def _values_at_send(self, pending: PendingRound) -> dict[Fragment, Tensor]:
+        """Return the values from which the merge measures the steps since the send."""
+        if pending.sent is not None:
+            return pending.sent
+        # Nothing was sent, so the live tensors keep their whole distance from the anchors.
+        return {fragment: self.history.anchors[fragment].values.clone() for fragment in pending.fragments}
+
+    async def _withdraw(self) -> None:
+        """Forget the pending rounds, and count their work as unsent again."""
+        # Offers that are in flight end first, since no round may get two of one site.
+        if self.pending:
+            await self.patience.for_a_round(self.pending[-1].outcome)
+        while self.pending:
+            pending = self.pending.pop()
+            self.live.give_back(pending.fragments, pending.work)
+
+    def _announce_rung(self) -> None:
+        """Tell the user when fitted rounds get another length or other bits."""
+        setting = self.history.head.setting
+        if setting is None or setting.stretched:
+            return
+        rung = Rung(setting.turn, setting.bits)
+        if rung != self._announced_rung and not self.ended:
+            self._announced_rung = rung
+            self.client.say(f"step {self.counter.step}: {rung}")
+
+    # ------------------------------------------------------------------ which rounds are due
+
+    def unsent_rounds(self) -> Iterator[Round]:
+        """Yield the rounds after the pending ones, as they will be unless a record changes the rung."""
+        return islice(self.layout.rounds_after(self.history.head), len(self.pending), None)
+
+    def _rounds_during_next_step(self) -> list[Round]:
+        """Return the rounds that the run reaches during the next step of this slow site."""
+        until = min(self.counter.step + self.pace.stride, self.counter.expected_end - 1)
+        return list(takewhile(lambda due: due.step <= until, self.unsent_rounds()))
+
+    def _applies_now(self) -> bool:
+        """Return whether the oldest pending round is applied before the next step."""
+        if self.counter.step >= self.next_event:
+            return True
+        if not self.pace.offers_ahead:
+            return False
+        # A fragment can be sent again only after its last round was applied.
+        needs_its_fragments = len(self.pending) + len(self._rounds_during_next_step()) > self.layout.rounds_per_period
+        return needs_its_fragments or self.pending[0].outcome.done()
+
+    def _needs_last_round(self, last_sent: int) -> bool:
+        """Return whether this site, at its end, has to take part in a round of fragments that were last sent at a step."""
+        if self.live.has_work:
+            return True
+        # Without work of its own, it still takes part if other sites may have some.
+        step = self.counter.step
+        if step <= self.member.start or self.history.head.last:
+            return False
+        # With this merge the live weights differ from the anchors even right after a round.
+        if any(isinstance(fragment.merge, Lerp) for fragment in self.layout.fragments):
+            return last_sent <= step
+        return last_sent < step

@@ -1,0 +1,184 @@
+"""Join a run with the module of a training loop, and tell the user where this site differs from the run's first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypedDict
+
+from torch.optim import Optimizer
+
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
+from lightning_dopt.sites import stopping
+from lightning_dopt.sites.site import Site
+from lightning_dopt.strategies.base.loop import Loop
+from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.strategies.sites.first_pass import shared_seed
+from lightning_dopt.strategies.sites.frozen import FrozenWeights
+from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.sites.pretrained import Pretrained
+from lightning_dopt.strategies.sites.tensors import SiteTensors
+
+
+class JoinedRun(TypedDict):
+    """The facts that all ranks get from the leader once it has joined."""
+
+    creator: str
+    """The token of the run's first site, which identifies the run."""
+    began: int
+    """The step at which this site has joined; 0 if that is the run's first."""
+    is_old: bool
+    """Whether the run is of a release that did not save a site's number in its checkpoints."""
+    stores_constants: bool
+    """Whether this site has to store what an export needs besides the anchors."""
+
+
+class SiteStart:
+    """One start of a site. Creating it is collective.
+
+    Args:
+        loop: The training loop.
+        tensors: Tensors of its module.
+        saved: The site's state in the checkpoint, if training is resumed.
+        started_at: The time from which this machine has wanted to train.
+    """
+
+    def __init__(self, loop: Loop, tensors: SiteTensors, saved: Mapping[str, Any] | None, started_at: float) -> None:
+        self._module = loop.module
+        self._step = loop.step
+        self._resumes = saved is not None
+        self._saved = saved or {}
+        self._started_at = started_at
+        self.frozen = FrozenWeights(tensors, self._saved)
+        self.rates = self._saved.get("rates") or _learning_rates(loop.optimizers)
+        self._description = {
+            "facts": loop.shared_facts(),
+            "digests": self.frozen.digests,
+            "rates": self.rates,
+            "data_seed": shared_seed(),
+        }
+
+    async def restore_live(self, site: Site) -> None:
+        """Give the module the live weights of the checkpoint.
+
+        A sharded checkpoint loads only the anchors, but copies in the optimizer's state belong to the live weights.
+        """
+        own = self._saved.get("own")
+        if not own:
+            return
+        for fragment in own["fragments"]:
+            if fragment["live"]:
+                await site.weights.write(fragment["live"])
+
+    async def join(self, site: Site) -> JoinedRun:
+        """Join the run, on the leader.
+
+        Raises:
+            ValueError: the run has another model, is behind the checkpoint, or is another one that has ended.
+        """
+        # The site keeps the function below. It must not refer to this object, which has the checkpoint's tensors.
+        module = self._module
+        own = self._saved.get("own")
+        model = await site.join(self.frozen.hash, self._step, own, self._description, lambda: Pretrained(module).lookup)
+
+        resumes_this_run = self._resumes and self._saved.get("run", model["creator"]) == model["creator"]
+        if site.ended and not (site.created or resumes_this_run):
+            self._refuse_ended(site)
+        elif site.stopped or await stopping.is_requested(site.client):
+            undo = f"dopt stop {site.client.store.url} --undo"
+            rank_zero_warn(f"site {site.options.name}: the run was asked to stop; `{undo}` lets it continue")
+        self._warn_of_differences(site, model)
+        hosted.tell_joined()
+        _say_joined(site)
+
+        # The run's first site may have died before it had stored the constants.
+        is_first_again = site.member.number == 0 and site.head.step > model["start"] and not site.ended
+        died_early = is_first_again and await site.lacks_constants()
+        return JoinedRun(
+            creator=model["creator"],
+            began=0 if site.step == model["start"] else site.step,
+            is_old="facts" not in model,
+            stores_constants=site.created or died_early,
+        )
+
+    def seed(self, run: JoinedRun, loaders: SiteLoaders, reseed: Callable[[int, int], None]) -> None:
+        """Give this site an order of the data and random numbers of its own, unless its own checkpoint has them.
+
+        All sites may have called ``seed_everything`` with one number, or resume from one checkpoint.
+        """
+        loaders.run = run["creator"]
+        if self._saved:
+            loaders.begin_at(self._saved["began"])
+            assumed_owner = loaders.number if run["is_old"] else 0
+            needs_seed = self._saved.get("number", assumed_owner) != loaders.number
+        else:
+            loaders.begin_at(run["began"])
+            needs_seed = loaders.number != 0 or run["began"] != 0
+        if needs_seed:
+            reseed(loaders.number, run["began"])
+
+    def _refuse_ended(self, site: Site) -> None:
+        """Refuse a run with nothing left to train; if it has ended while this site was starting, only warn."""
+        url = site.client.store.url
+        remedy = "a larger max_steps"
+        if site.stopped:
+            state = "was stopped at"
+            remedy = f"`dopt stop {url} --undo`"
+        elif site.head.last:
+            state = "has ended at"
+        else:
+            state = "is already at"
+        line = f"{url}: the run {state} step {site.head.reached}, so site {site.options.name} has nothing to train"
+        # Records round their time to 0.1 s.
+        if site.head.time - 0.1 > self._started_at:
+            rank_zero_warn(f"{line}, and returns the run's model")
+            return
+        other = "another address" if site.options.folder is None else "another bucket or --dir"
+        raise RefusalError(
+            f"{line}; take {other} for a new run, {remedy} to continue it, or `dopt export` for its model"
+        )
+
+    def _warn_of_differences(self, site: Site, model: Mapping[str, Any]) -> None:
+        name = site.options.name
+        if model["end"] != site.last_step and not site.ended:
+            rank_zero_warn(
+                f"site {name} ends at step {site.last_step}, the run's first site at step {model['end']}, so their "
+                "schedules may differ; give all the same max_steps"
+            )
+        if model.get("rates", self.rates) != self.rates:
+            rank_zero_warn(
+                f"site {name} has the learning rates {self.rates}, the run's first site {model['rates']}; their changes "
+                "are averaged all the same"
+            )
+        seed = self._description["data_seed"]
+        if site.options.folder is not None and model.get("data_seed", seed) != seed:
+            rank_zero_warn(
+                f"site {name} has another seed than the run's first site, so machines with the same data repeat "
+                "samples of each other; give seed_everything the same number on all"
+            )
+        if site.created and self._resumes:
+            url = site.client.store.url
+            rank_zero_warn(
+                f"site {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
+            )
+
+
+def _say_joined(site: Site) -> None:
+    action = "starts the run" if site.created else f"joins at step {site.step}"
+    line = f"site {site.options.name}, number {site.member.number}, {action}: {site.client.store.url}"
+    if site.stopped:
+        line += "; the run was stopped"
+    elif site.ended:
+        line += "; the run has ended"
+    rank_zero_info(line)
+
+
+def _learning_rates(optimizers: list[Optimizer]) -> list[float]:
+    """Return the distinct learning rates of the optimizers, before any schedule; all sites should have the same."""
+    rates = set()
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            rate = group.get("initial_lr", group.get("lr"))
+            if rate is not None:
+                rates.add(float(f"{float(rate):.6g}"))
+    return sorted(rates)
