@@ -28,6 +28,16 @@ def as_refusal(error: Error) -> Error:
     return cast(Error, _refusal_class(type(error))(*arguments))
 
 
+def is_for_user(error: Exception) -> bool:
+    """Return whether an error is a refusal, or the operating system's answer about a file or a port.
+
+    Use it only where none of the user's code runs, which needs its traceback for a missing file too.
+    """
+    if isinstance(error, Refusal):
+        return True
+    return isinstance(error, OSError) and error.errno is not None
+
+
 @cache
 def _refusal_class(builtin: type[Exception]) -> type[Exception]:
     """Return the subclass of a built-in error for refusals. It is made on demand, since ``errno`` chooses among many."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import ModuleType
 
 from . import BadInputError
+from .errors import is_for_user
 
 
 def without_torch(folder: str, name: str) -> ModuleType:
@@ -36,4 +37,7 @@ def answer(command: str, words: Sequence[str]) -> str:
     try:
         return commands.command(command, words)
     except (ValueError, OSError, ImportError) as error:
+        # An ImportError names the package that a bucket or a secret needs.
+        if not (is_for_user(error) or isinstance(error, ImportError)):
+            raise
         raise BadInputError(runtime("places").without_invitation(str(error))) from error

@@ -8,8 +8,8 @@ import io
 import json
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import IO, Any
 
 from lightning_dopt_command import as_refusal
@@ -52,9 +52,23 @@ class Blob:
         """Return a blob with a copy of these bytes."""
         chunks = list(chunks)
         blob = cls(sum(map(len, chunks)), warn)
-        blob.file.writelines(chunks)
+        with _refusing_full_disk():
+            blob.file.writelines(chunks)
+            blob.file.flush()
         blob.digest = digest_of(chunks)
         return blob
+
+
+@contextmanager
+def _refusing_full_disk() -> Iterator[None]:
+    """Make a refusal of the system's error for a temporary file. Errors of the store have no ``errno``, and pass."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is None:
+            raise
+        line = f"{error.strerror}: {tempfile.gettempdir()} cannot take a snapshot; set TMPDIR"
+        raise as_refusal(OSError(error.errno, line)) from error
 
 
 def digest_of(chunks: Iterable[bytes | memoryview]) -> str:
@@ -127,7 +141,7 @@ async def download(client: Client, index: str, known: Sequence[str] = ()) -> lis
         if not is_known:
             part_counts[number] = parts
     count = client.progress(f"downloads {index.rpartition('/')[0]}", sum(part_counts.values()) * LARGEST)
-    with ExitStack() as stack:
+    with _refusing_full_disk(), ExitStack() as stack:
         files = {}
         places = []
         for number, parts in part_counts.items():
@@ -139,6 +153,7 @@ async def download(client: Client, index: str, known: Sequence[str] = ()) -> lis
             content = await needed(client, f"{listed['folder']}/{number}.{part}")
             files[number].seek(part * LARGEST)
             count(files[number].write(content))
+            files[number].flush()
 
         await each(read, places, DOWNLOADS)
         # The stack closes the files only after an error.

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from .. import BadInputError
+from ..errors import is_for_user
 from .folder import Folder
 from .hosting import host
 from .joining import find_run, join
@@ -27,6 +28,8 @@ def main(name: str, words: Sequence[str]) -> int:
             return asyncio.run(_host(words))
         return asyncio.run(_join(words))
     except (ValueError, OSError) as error:
+        if not is_for_user(error):
+            raise
         raise BadInputError(places.without_invitation(str(error))) from None
 
 

@@ -9,6 +9,8 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
+from ..errors import RefusalError
+
 _GET_ADDRESS = 0x8915
 """The ioctl ``SIOCGIFADDR``."""
 _METRIC, _MASK = 6, 7
@@ -24,7 +26,7 @@ def from_inside(bind: str) -> str:
     try:
         address = ipaddress.ip_address(bind or "0.0.0.0")
     except ValueError:
-        raise ValueError(f"--bind {bind}: must be an IP address of this machine, such as 127.0.0.1") from None
+        raise RefusalError(f"--bind {bind}: must be an IP address of this machine, such as 127.0.0.1") from None
     if not address.is_unspecified:
         return bind
     return "127.0.0.1" if address.version == 4 else "::1"

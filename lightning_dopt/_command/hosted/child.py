@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from ..errors import as_refusal
 from . import guard
 
 TICK = 0.05
@@ -37,7 +38,7 @@ class Child:
             self._process = subprocess.Popen(command, env=environment, start_new_session=True)
         except OSError as error:
             self._guard.communicate()
-            raise OSError(f"cannot run {command[0]}: {error.strerror}") from error
+            raise as_refusal(OSError(f"cannot run {command[0]}: {error.strerror}")) from error
         assert self._guard.stdin is not None
         self._guard.stdin.write(str(self._process.pid).encode())
 

@@ -22,6 +22,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from ..errors import as_refusal
 from .runtime import places
 
 STARTING = ".starting"
@@ -53,7 +54,9 @@ class Folder:
             self.path.mkdir(parents=True, exist_ok=True)
             self.lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise OSError(f"--dir {self.typed}: {error.strerror}; take a folder that this user can write") from error
+            raise as_refusal(
+                OSError(f"--dir {self.typed}: {error.strerror}; take a folder that this user can write")
+            ) from error
         with ExitStack() as undo:
             undo.callback(os.close, self.lock)
             self._take_lock()
@@ -94,8 +97,10 @@ class Folder:
                 return
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise OSError(
-                        f"--dir {self.typed} is in use by another `dopt host` or `dopt join`: end that one, or take another --dir"
+                    raise as_refusal(
+                        OSError(
+                            f"--dir {self.typed} is in use by another `dopt host` or `dopt join`: end that one, or take another --dir"
+                        )
                     ) from None
             time.sleep(0.05)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from ..errors import RefusalError
 from . import addresses
 from .folder import STARTING, Folder
 from .launcher import Launcher
@@ -50,8 +51,8 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
     """Print the line for the other machines, and keep the invitation in the folder."""
     try:
         public = service.invitation(options.address or addresses.from_outside(options.bind))
-    except ValueError as error:
-        raise ValueError(f"--address {options.address}: {error}") from None
+    except RefusalError as error:
+        raise RefusalError(f"--address {options.address}: {error}") from None
     folder.write(INVITATION, public.word + "\n")
     launcher.say(f"serving at {public.address}; the invitation is in {folder.typed / INVITATION}, keep it secret")
     launcher.say(f"to see all machines in a browser: {shlex.join(['dopt', 'watch', str(folder.typed)])}")

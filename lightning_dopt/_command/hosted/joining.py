@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from ..errors import RefusalError
 from .child import TICK
 from .folder import Folder
 from .launcher import Launcher
@@ -29,7 +30,7 @@ def find_run(options: JoinOptions) -> places.Place:
     """
     text = options.run or os.environ.get(invitation.VARIABLE)
     if not text:
-        raise ValueError(
+        raise RefusalError(
             f"needs the invitation that `dopt host` prints: as a word, a file, or in {invitation.VARIABLE}"
         )
     place = places.locate(text)
@@ -38,16 +39,16 @@ def find_run(options: JoinOptions) -> places.Place:
             return place
         try:
             return places.Place.of(place.invitation.at(options.address))
-        except ValueError as error:
-            raise ValueError(f"--address {options.address}: {error}") from None
+        except RefusalError as error:
+            raise RefusalError(f"--address {options.address}: {error}") from None
     if options.address is not None:
-        raise ValueError("--address is that of a host, and needs an invitation")
+        raise RefusalError("--address is that of a host, and needs an invitation")
     if "://" in place.url:
         return place
     if not os.path.isdir(os.path.expanduser(place.url)):  # or a mistyped file name would begin a run of its own
-        raise ValueError(f"{text}: is no invitation, no file with one, and no folder that exists")
+        raise RefusalError(f"{text}: is no invitation, no file with one, and no folder that exists")
     if places.is_hosted(text):
-        raise ValueError(f"{text} is the folder of a machine; join with the file `invitation` in the host's folder")
+        raise RefusalError(f"{text} is the folder of a machine; join with the file `invitation` in the host's folder")
     return replace(place, url=os.path.abspath(os.path.expanduser(place.url)))
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
+from ..errors import RefusalError
 from .runtime import invitation, log
 
 PORT = 29600
@@ -72,7 +73,7 @@ class _Parser(argparse.ArgumentParser):
         self.add_argument("--restarts", type=int, default=3, metavar="N", help=restarts)
 
     def error(self, message: str) -> NoReturn:
-        raise ValueError(message)
+        raise RefusalError(message)
 
     def read(self, words: Sequence[str]) -> dict[str, Any]:
         """Return the options before ``--``, and the ``command`` after it."""
@@ -80,15 +81,15 @@ class _Parser(argparse.ArgumentParser):
         command = list(words[cut + 1 :])
         given, unknown = self.parse_known_args(words[:cut])
         if unknown and unknown[0].startswith("-"):
-            raise ValueError(f"unknown option {unknown[0]}: see {self.prog} --help")
+            raise RefusalError(f"unknown option {unknown[0]}: see {self.prog} --help")
         if unknown:
-            raise ValueError(f"put -- before the command; usage: {self.usage}")
+            raise RefusalError(f"put -- before the command; usage: {self.usage}")
         if given.restarts < 0:
-            raise ValueError(f"--restarts {given.restarts}: must be at least 0")
+            raise RefusalError(f"--restarts {given.restarts}: must be at least 0")
         if given.name is not None and not log.NAME.fullmatch(given.name):
-            raise ValueError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
+            raise RefusalError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
         if command and shutil.which(command[0]) is None:
-            raise ValueError(f"{command[0]}: command not found")
+            raise RefusalError(f"{command[0]}: command not found")
         return {"command": command, **vars(given)}
 
 
@@ -106,7 +107,7 @@ def parse_host(words: Sequence[str]) -> HostOptions:
     parser.add_argument("--bind", default="", metavar="IP", help=bind)
     options = HostOptions(**parser.read(words))
     if not 0 < options.port < 65_536:
-        raise ValueError(f"--port {options.port}: must be from 1 to 65535")
+        raise RefusalError(f"--port {options.port}: must be from 1 to 65535")
     return options
 
 
@@ -126,5 +127,5 @@ def parse_join(words: Sequence[str]) -> JoinOptions:
     parser.add_argument("--address", metavar="HOST[:PORT]", help=address)
     options = JoinOptions(**parser.read(words))
     if not options.command:
-        raise ValueError("add the command after --: dopt join INVITATION -- python train.py")
+        raise RefusalError("add the command after --: dopt join INVITATION -- python train.py")
     return options

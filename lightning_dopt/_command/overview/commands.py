@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, NoReturn
 
 from .. import sites
+from ..errors import RefusalError, as_refusal, is_for_user
 from . import sources
 from .wording import as_text
 
@@ -24,7 +25,7 @@ _ABOUT = {"status": "Show a run and its machines.", "stop": "End a run after its
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise ValueError(message)
+        raise RefusalError(message)
 
 
 def command(name: str, words: Sequence[str]) -> str:
@@ -40,9 +41,9 @@ def command(name: str, words: Sequence[str]) -> str:
             return asyncio.run(_status(given))
         return asyncio.run(_stop(given))
     except OSError as error:
-        if places.own_copy(given.url) is None:
+        if not is_for_user(error) or places.own_copy(given.url) is None:
             raise
-        raise OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy") from error
+        raise as_refusal(OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy")) from error
 
 
 def _parser(name: str) -> _Parser:
@@ -62,14 +63,14 @@ def _parser(name: str) -> _Parser:
 
 async def _status(given: argparse.Namespace) -> str:
     if given.rounds < 1:
-        raise ValueError(f"--rounds={given.rounds}: must be at least 1")
+        raise RefusalError(f"--rounds={given.rounds}: must be at least 1")
     source = sources.source_of(given.url, credentials.parse_options(given.store_options))
     try:
         if given.json:
             return json.dumps(asdict(await source.read()))
         if isinstance(source, sources.Logs):
             if given.plan:
-                raise ValueError("--plan: is for hosted runs and buckets; with fixed ranks, read config.yaml")
+                raise RefusalError("--plan: is for hosted runs and buckets; with fixed ranks, read config.yaml")
             overview = await source.read()
             return f"{overview.name}\n{as_text(overview)}"
         client, run = await source.connect()

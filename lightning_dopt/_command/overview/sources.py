@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .. import readings, sites
+from ..errors import RefusalError
 from .facts import Overview, overview_of
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ def source_of(address: str, options: Mapping[str, Any] | None = None) -> Logs | 
     if logs.find(readings.FILE):
         return logs
     if logs.has_metrics:
-        raise ValueError(
+        raise RefusalError(
             f"{address}: has logs, which `dopt report` reads, but no {readings.FILE}; "
             "give the --dir of a hosted run, train with `dopt fit`, or add the callback lightning_dopt.callbacks.RunStatus"
         )

@@ -16,6 +16,7 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
+from lightning_dopt.errors import Refusal, as_refusal
 from lightning_dopt.sites.background import Background
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 
@@ -74,6 +75,7 @@ class Leader:
         Raises:
             StoppedError: a rank has got a signal, and the coroutine still waits.
             Exception: that of the coroutine; on other ranks the nearest built-in kind, with the same text.
+                A refusal is one on all ranks.
         """
         self._signaled_at = None
         if self.background is None:
@@ -88,9 +90,7 @@ class Leader:
 
         result, error = self.background.run(outcome(), self._idle, self._every)
         if error is not None:
-            # Only plain data is sent, so other ranks get the name of a built-in class.
-            kind = next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == "builtins")
-            self._order("raise", (kind, str(error)))
+            self._order("raise", _describe_error(error))
             raise error
         self._order("return", result)
         return result
@@ -134,7 +134,7 @@ class Leader:
             if order == "return":
                 return value
             if order == "raise":
-                raise getattr(builtins, value[0])(value[1])
+                raise _rebuild_error(*value)
             if order == "stop":
                 raise StoppedError
             if order == "wait":
@@ -150,3 +150,16 @@ class Leader:
             self.background.close()
         if not failed:
             self._mesh.close()
+
+
+def _describe_error(error: Exception) -> tuple[str, str, bool]:
+    """Return the arguments of :func:`_rebuild_error`. Only plain data is sent, so they name a built-in class."""
+    kind = next(kind for kind in type(error).__mro__ if kind.__module__ == "builtins")
+    return kind.__name__, str(error), isinstance(error, Refusal)
+
+
+def _rebuild_error(kind: str, text: str, is_refusal: bool) -> Exception:
+    error: Exception = getattr(builtins, kind)(text)
+    if is_refusal:
+        return as_refusal(error)
+    return error
