@@ -19,7 +19,7 @@ One round
 When a fragment is due, each site takes these steps. It can train on between the first and the last.
 
 1. Copy the live weights of the fragment (``rounds.StoreRounds._send``).
-2. Encode their change, upload its pieces, and then upload the offer (``sender.Sender.round``).
+2. Encode their change, upload its pieces, and then upload the offer (``sender.OfferSender.round``).
 3. Wait for the record, or propose it (``closer.Closer.record``). The store lets only one site create it.
 4. Download the pieces that it counts, or their means, and combine them (``results.Result.collect``).
 5. Take the outer step, and merge the new anchors into the live weights (``rounds.StoreRounds._apply``).

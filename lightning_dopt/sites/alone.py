@@ -12,7 +12,7 @@ from lightning_dopt.sync.ladder import LONGEST_FOR_DEVICE
 
 from . import fitting
 from .anchors import Anchor
-from .fragments import Fragment
+from .fragments import FlatFragment
 from .layout import Layout, Round
 from .log import Record
 
@@ -39,7 +39,7 @@ class Alone:
         step: The step of the site.
     """
 
-    def __init__(self, layout: Layout, anchors: Mapping[Fragment, Anchor], apart: Apart, step: int) -> None:
+    def __init__(self, layout: Layout, anchors: Mapping[FlatFragment, Anchor], apart: Apart, step: int) -> None:
         self.layout = layout
         self.anchors = anchors
         self.apart = apart
@@ -62,7 +62,7 @@ class Alone:
         self._setting = replace(self._setting, turn=min(steps, LONGEST_FOR_DEVICE))
         self.round = self._next_round()
 
-    async def outer_step(self, fragment: Fragment, live: Tensor, step: int, written: bool) -> bool:
+    async def outer_step(self, fragment: FlatFragment, live: Tensor, step: int, written: bool) -> bool:
         """Move the anchor of a fragment by the change of its live values. Return ``False`` if they are not finite."""
         anchor = self.anchors[fragment]
         if not anchor.is_finite(live, written):

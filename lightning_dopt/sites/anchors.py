@@ -20,7 +20,7 @@ from lightning_dopt.plan import Sync
 
 from . import pretrained, trees
 from .client import DamagedError
-from .fragments import Fragment, Piece
+from .fragments import FlatFragment, StoredPiece
 from .layout import Round
 from .log import Offer
 from .pretrained import Lookup
@@ -44,7 +44,7 @@ class Anchor:
         sends: Whether its changes are encoded, and so need error feedback.
     """
 
-    def __init__(self, fragment: Fragment, values: Tensor, sends: bool = True) -> None:
+    def __init__(self, fragment: FlatFragment, values: Tensor, sends: bool = True) -> None:
         self.fragment = fragment
         self.values = values
         self._views = [field.of(values) for field in fragment.fields]
@@ -92,7 +92,7 @@ class Anchor:
                 self._offloaded = file
                 self._optimizer.state.clear()
 
-    def signal(self, piece: Piece, live: Tensor, written: bool) -> Tensor:
+    def signal(self, piece: StoredPiece, live: Tensor, written: bool) -> Tensor:
         """Return what is sent: ``anchor - live``, or the values of written weights and of buffers; for one piece.
 
         A late change of running statistics would be added to statistics that have moved as far already. Buffers are sent
@@ -138,7 +138,7 @@ class Anchor:
             piece.release()
         return messages, square
 
-    def _changes(self, live: Tensor, sync: Sync, is_tail: bool, written: bool) -> Iterator[tuple[Piece, Tensor]]:
+    def _changes(self, live: Tensor, sync: Sync, is_tail: bool, written: bool) -> Iterator[tuple[StoredPiece, Tensor]]:
         """Yield each piece with what is sent of it. The last change of a run is averaged as it is, without shaping."""
         if sync.shapes_changes and not (written or is_tail):
             shaped = self._shaped(live, sync)
@@ -280,7 +280,7 @@ class Anchor:
         self.optimizer.load_state_dict(larger)
 
 
-def _fingerprint_length(fragment: Fragment) -> int:
+def _fingerprint_length(fragment: FlatFragment) -> int:
     if fragment.buffers:
         return 0
     if fragment.slot is None:
@@ -294,7 +294,7 @@ def _lerp(values: Tensor, other: Tensor, weight: float) -> None:
         values.copy_(values.where(values == other, values.lerp(other, weight)))
 
 
-def _square(piece: Piece, values: Tensor) -> float:
+def _square(piece: StoredPiece, values: Tensor) -> float:
     """Return the squared norm of parameters; buffers have other units, and count only if they are not finite."""
     parts = torch.split(values, 1 << 18)  # each is converted to float64
     square = sum([float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts], 0.0)
@@ -325,7 +325,7 @@ def message_of(content: bytes, nbytes: int) -> Tensor:
     return message
 
 
-def measured(piece: Piece, message: Tensor, step: int) -> float:
+def measured(piece: StoredPiece, message: Tensor, step: int) -> float:
     """Return the squared norm of the values in another site's message; it is not finite if they are not.
 
     Raises:
@@ -340,7 +340,7 @@ def measured(piece: Piece, message: Tensor, step: int) -> float:
     return _square(piece, values)
 
 
-def combine(piece: Piece, messages: Sequence[tuple[Offer, Tensor]], out: Tensor, scale: float = 1.0) -> None:
+def combine(piece: StoredPiece, messages: Sequence[tuple[Offer, Tensor]], out: Tensor, scale: float = 1.0) -> None:
     """Combine messages into ``out``, which is zero, by the rule of the sync and with the weights of their offers."""
     decoders = []
     for offer, message in messages:

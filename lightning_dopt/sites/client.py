@@ -93,7 +93,7 @@ class Seal(Checksum):
 
 
 @dataclass
-class Traffic:
+class StoreTraffic:
     """Counts of a site's requests to the store."""
 
     sent: int = 0
@@ -193,7 +193,7 @@ class Client:
         self.timeout = timeout
         self.warn = warn
         self.envelope = Checksum()
-        self.traffic = Traffic()
+        self.traffic = StoreTraffic()
         self.jitter = random.Random()
         """Spreads the retries of many sites; the global generator belongs to training."""
         self.say: Callable[[str], None] = lambda line: None

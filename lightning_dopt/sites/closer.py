@@ -13,7 +13,7 @@ from . import closing, fitting, log, stopping
 from .client import each, now
 from .closing import Quorum, Timing
 from .heartbeats import Heartbeats
-from .joining import Reminder, registered
+from .joining import WaitReminder, registered
 from .log import LEFT, SITE, ForkError, Offer, OfferKey, Record, at, number_of, parse_record, read_record
 from .member import Member, Messages
 from .offers import OfferChecks
@@ -90,7 +90,7 @@ class Closer:
 
     async def _wait(self, uploaded: asyncio.Future[None]) -> Record:
         """Look for the record until some site has written it."""
-        wait = Reminder(self.client.warn, max(30.0, self.timing.round + 2 * self.timing.grace))
+        wait = WaitReminder(self.client.warn, max(30.0, self.timing.round + 2 * self.timing.grace))
         since = now()
         while (record := await read_record(self.client, self.step)) is None:
             if uploaded.done():
@@ -242,7 +242,7 @@ class Closer:
         """Wait for the previous record. This site has read it before, so a store that lacks it is away, not forked."""
         client = self.client
         key = at("rounds", self.parent.step)
-        wait = Reminder(client.warn)
+        wait = WaitReminder(client.warn)
         while (parent := await read_record(client, self.parent.step, expected=True)) is None:
             if wait.slept > client.timeout:
                 raise as_refusal(TimeoutError(f"{client.store.url}: {key} is gone; restore it, and start again"))

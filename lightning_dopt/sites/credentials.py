@@ -21,7 +21,7 @@ _ENDPOINTS = ("endpoint", "endpoint_url", "endpoint_url_s3", "storage_endpoint",
 
 
 @dataclass
-class Settings:
+class BucketSettings:
     """The arguments of ``obstore.store.from_url``."""
 
     config: dict[str, Any]
@@ -45,7 +45,7 @@ def parse_options(text: str | None) -> dict[str, Any]:
     return options
 
 
-def settings(url: str, options: Mapping[str, Any]) -> Settings:
+def settings(url: str, options: Mapping[str, Any]) -> BucketSettings:
     """Sort the options, and add the keys, region and endpoint of a profile if no others are given.
 
     Raises:
@@ -64,7 +64,7 @@ def settings(url: str, options: Mapping[str, Any]) -> Settings:
     client: dict[str, Any] = {name: value for name, value in variables.items() if _is_of_client(name)}
     client |= dict(config.pop("client_options", {}))
     client |= {name: config.pop(name) for name in list(config) if _is_of_client(name)}
-    made = Settings(config, client, provider)
+    made = BucketSettings(config, client, provider)
     given = variables | {name.lower().removeprefix(prefix.lower()): value for name, value in config.items()}
     has_keys = any(name.startswith(_KEYS) for name in given)
     can_use_profile = prefix == "AWS_" and provider is None
@@ -83,7 +83,7 @@ def _is_of_client(name: str) -> bool:
     return name.startswith(begins) or name in others
 
 
-def _add_profile(url: str, made: Settings, profile: str | None, given: Mapping[str, Any]) -> None:
+def _add_profile(url: str, made: BucketSettings, profile: str | None, given: Mapping[str, Any]) -> None:
     """Add the keys of an AWS profile. Without any, obstore asks the cloud's metadata service, unless that is turned off."""
     has_keys_file = Path(given.get("shared_credentials_file", "~/.aws/credentials")).expanduser().is_file()
     has_config_file = Path(given.get("config_file", "~/.aws/config")).expanduser().is_file()

@@ -11,7 +11,7 @@ from lightning_dopt.plan import Plan
 from . import closing
 from .closer import FEW, OFFERS_AT_ONCE
 from .closing import Timing
-from .fragments import LARGEST, Piece
+from .fragments import LARGEST, StoredPiece
 from .layout import Layout, check_plan
 from .options import Averaging
 from .snapshots import DOWNLOADS, UPLOADS
@@ -103,7 +103,7 @@ def forecast_layout(
     return total
 
 
-def _round(pieces: Sequence[Piece], sites: int, link: StoreLink, timing: Timing, way: Averaging) -> StoreForecast:
+def _round(pieces: Sequence[StoredPiece], sites: int, link: StoreLink, timing: Timing, way: Averaging) -> StoreForecast:
     """Return the costs of one round. Its time consists of the upload, the closing, and the rest after the record."""
     count = len(pieces)
     message = sum(p.nbytes for p in pieces)

@@ -38,12 +38,12 @@ Shapes = Mapping[str, Sequence[int]]
 
 
 @dataclass(frozen=True)
-class Piece:
+class StoredPiece:
     """A range of a fragment's elements that is encoded, stored and averaged on its own."""
 
     number: int
     """Index of this piece among those of all fragments."""
-    fragment: Fragment
+    fragment: FlatFragment
     start: int
     stop: int
     packing: Packing | None
@@ -81,7 +81,7 @@ class Piece:
             return None
         return Packing([(_MEANS, [0])], [(self.numel,)])
 
-    def of(self, offer: Offer) -> Piece:
+    def of(self, offer: Offer) -> StoredPiece:
         """Return the piece with the packing that an offer has used. Written weights are not compressed."""
         if offer.written:
             return replace(self, packing=None)
@@ -89,7 +89,7 @@ class Piece:
             return self.in_signs()
         return self
 
-    def in_signs(self) -> Piece:
+    def in_signs(self) -> StoredPiece:
         """Return the piece with one bit for each value, if it has such a packing."""
         if self.signs is None:
             return self
@@ -138,7 +138,7 @@ class _Span(NamedTuple):
     shapes: list[tuple[int, ...]]
 
 
-class Fragment:
+class FlatFragment:
     """The tensors of one sync as one vector, in the order of the engine's lane.
 
     Args:
@@ -168,7 +168,7 @@ class Fragment:
             self.fields.append(Field(name, self.numel, torch.Size(shapes[name])))
             self.numel += self.fields[-1].numel
         self.names = [field.name for field in self.fields]
-        self.pieces: list[Piece] = []
+        self.pieces: list[StoredPiece] = []
         self._model_dtype = dtype
         if wide and self._moments:
             self.dtype = torch.float64
@@ -190,7 +190,7 @@ class Fragment:
             if not compressor.exact:
                 packing = Packing(compressor.parts(shapes), shapes, scale)
             stop = start + sum(map(math.prod, shapes))
-            self.pieces.append(Piece(number, self, start, stop, packing, self._sign_packing(shapes)))
+            self.pieces.append(StoredPiece(number, self, start, stop, packing, self._sign_packing(shapes)))
 
     def _spans_of_whole_tensors(self, size: int) -> list[_Span]:
         """Group the tensors into spans of up to ``size`` elements, for a codec that looks at single tensors."""
@@ -212,11 +212,11 @@ class Fragment:
         """Give freed memory back to the system, if the fragment has large pieces."""
         self.pieces[0].release()
 
-    def halves(self) -> list[Fragment]:
+    def halves(self) -> list[FlatFragment]:
         """Split it between the two tensors that are nearest to its middle, as the engine does. One tensor stays whole."""
         cut = middle(self.fields, self.numel)
         parts = [part for part in (self.fields[:cut], self.fields[cut:]) if part]
-        return [Fragment(self.sync, {f.name: f.shape for f in part}, self.dtype, self.seed) for part in parts]
+        return [FlatFragment(self.sync, {f.name: f.shape for f in part}, self.dtype, self.seed) for part in parts]
 
     def sync_in(self, period: int, signs: bool) -> Sync:
         """Return the sync as it runs in a round with this period and these bits."""

@@ -12,8 +12,8 @@ from lightning_dopt_command import as_refusal
 from . import anchors, pretrained, snapshots, trees
 from .anchors import Anchor
 from .client import DamagedError
-from .fragments import Fragment
-from .joining import Reminder, polled
+from .fragments import FlatFragment
+from .joining import WaitReminder, polled
 from .layout import Round
 from .log import ForkError, Record, at, parse_record, read_record, steps_in
 from .member import Member, Messages
@@ -42,7 +42,9 @@ class History:
     round: Round
     """The round after :attr:`head`."""
 
-    def __init__(self, member: Member, initial: dict[Fragment, Anchor], on_record: Callable[[Result], None]) -> None:
+    def __init__(
+        self, member: Member, initial: dict[FlatFragment, Anchor], on_record: Callable[[Result], None]
+    ) -> None:
         self.member = member
         self.client = member.client
         self.anchors = initial
@@ -133,7 +135,7 @@ class History:
         if record.parent != parent.digest:
             raise ForkError(self.client.store.url, parent.step)
         result = Result(self.member, self.member.layout.round_after(parent), record, messages)
-        wait = Reminder(self.client.warn)
+        wait = WaitReminder(self.client.warn)
         while True:
             try:
                 await result.collect()
@@ -215,7 +217,7 @@ class History:
     async def _load(self, least: int, known: Sequence[str] = ()) -> None:
         """Load the newest snapshot that is whole, of step ``least`` or later."""
         client = self.client
-        wait = Reminder(self.client.warn)
+        wait = WaitReminder(self.client.warn)
         while True:
             problem = DamagedError(f"{client.store.url} lists no snapshot")
             for step, site in await snapshots.complete(client, self.member.start):
@@ -235,7 +237,7 @@ class History:
                     problem = error
             await self._pause(wait, "a snapshot", problem)
 
-    async def _pause(self, wait: Reminder, what: str, problem: DamagedError) -> None:
+    async def _pause(self, wait: WaitReminder, what: str, problem: DamagedError) -> None:
         if wait.slept >= self.client.timeout:
             raise as_refusal(TimeoutError(f"gave up on {what} after {wait.slept:.0f} s: {problem}")) from problem
         wait.remind(f"{what}: {problem}")

@@ -29,7 +29,7 @@ FIRST_CONTACT = 20.0
 """Seconds for which the first request is repeated: a wrong address should not take the whole timeout."""
 
 
-class Reminder:
+class WaitReminder:
     """Says what a site waits for, after half a minute and then less and less frequently."""
 
     def __init__(self, warn: Callable[[str], None], first: float = 30.0) -> None:
@@ -58,7 +58,7 @@ class Reminder:
 
 async def polled(client: Client, look: Callable[[], Awaitable[T | None]], what: str, seconds: float) -> T | None:
     """Look until there is a result, or until ``seconds`` have passed."""
-    wait = Reminder(client.warn)
+    wait = WaitReminder(client.warn)
     while (found := await look()) is None and wait.waited < seconds:
         wait.remind(what)
         await client.store.changed(min(max(wait.waited / 8, 0.02), 5.0))
@@ -66,7 +66,7 @@ async def polled(client: Client, look: Callable[[], Awaitable[T | None]], what: 
 
 
 @dataclass
-class Entry:
+class RunEntry:
     """A site that has entered a run, before it has a model."""
 
     client: Client
@@ -109,7 +109,7 @@ async def enter(
     warn: Callable[[str], None],
     token: str | None = None,
     say: Callable[[str], None] = lambda line: None,
-) -> Entry:
+) -> RunEntry:
     """Create the run if there is none, check that it has this plan, and claim a number.
 
     Args:
@@ -125,7 +125,7 @@ async def enter(
     """
     store.witness = None
     client = Client(store, min(options.timeout, FIRST_CONTACT), lambda line: warn(f"site {options.name}: {line}"))
-    entry = Entry(client, options, -1, token or secrets.token_hex(4))
+    entry = RunEntry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
     client.say = lambda line: say(f"site {options.name}: {line}")
     if options.folder is not None:
@@ -150,7 +150,7 @@ async def enter(
     return entry
 
 
-async def _open_or_create_run(entry: Entry, plan: Plan) -> dict[str, Any]:
+async def _open_or_create_run(entry: RunEntry, plan: Plan) -> dict[str, Any]:
     """Check that the store can hold a run, and return the run's manifest."""
     client = entry.client
     options = entry.options
@@ -172,7 +172,7 @@ async def _open_or_create_run(entry: Entry, plan: Plan) -> dict[str, Any]:
 
 
 def _match_plan(url: str, run: Mapping[str, Any], plan: Plan) -> int | None:
-    """Return the value of :attr:`Entry.defaults` with which this site's plan is the run's.
+    """Return the value of :attr:`RunEntry.defaults` with which this site's plan is the run's.
 
     Raises:
         ValueError: the run has another plan.
@@ -188,13 +188,13 @@ def _match_plan(url: str, run: Mapping[str, Any], plan: Plan) -> int | None:
     raise RefusalError(f"{url}: {place} differs from the run's; take its plan, or another address: {run['plan_text']}")
 
 
-def _first_site(entry: Entry) -> str:
+def _first_site(entry: RunEntry) -> str:
     if entry.options.closer is not None:
         return f"the closer {entry.options.closer!r}"
     return f"the host's own command ({entry.founder})"
 
 
-async def model_of_run(entry: Entry, own: Mapping[str, Any]) -> dict[str, Any]:
+async def model_of_run(entry: RunEntry, own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the description of the run's model, which is this site's ``own`` if it is the first."""
     client = entry.client
     content = await client.read_whole(MODEL)

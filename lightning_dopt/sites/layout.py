@@ -21,7 +21,7 @@ from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt.sync.schedules import Every
 
 from . import fitting
-from .fragments import Fragment, Piece, Shapes
+from .fragments import FlatFragment, Shapes, StoredPiece
 from .log import Record, Setting
 from .options import OWNER
 
@@ -56,7 +56,7 @@ class Round:
 
     step: int
     """The step after which sites send."""
-    fragments: list[Fragment]
+    fragments: list[FlatFragment]
     delay: int
     """Steps until the result is applied."""
     period: int
@@ -71,8 +71,8 @@ class Round:
     """Whether messages have one bit for each value."""
 
     @cached_property
-    def pieces(self) -> list[Piece]:
-        """The pieces of its fragments; :meth:`Piece.of` gives them the packing of an offer."""
+    def pieces(self) -> list[StoredPiece]:
+        """The pieces of its fragments; :meth:`StoredPiece.of` gives them the packing of an offer."""
         return [piece for fragment in self.fragments for piece in fragment.pieces]
 
     @cached_property
@@ -92,7 +92,7 @@ class Layout:
         buffers: Shapes of the buffers that are averaged, in the rounds of the first sync.
         dtype: Data type of anchors and messages.
         piece_elements: Size of the pieces; ``None`` chooses it by the length of the messages.
-        wide: See :class:`Fragment`; runs of earlier releases are without.
+        wide: See :class:`FlatFragment`; runs of earlier releases are without.
         fitted: Whether the rounds fit the link. Records then set their steps, and only :meth:`round_after` knows them.
 
     Raises:
@@ -121,11 +121,11 @@ class Layout:
         sizes = {name: math.prod(shape) for name, shape in parameters.items()}
         chosen = [sync.what.select(sizes) for sync in plan]
         _check_partition(sizes, chosen)
-        self.fragments: list[Fragment] = []
+        self.fragments: list[FlatFragment] = []
         for index, (sync, names) in enumerate(zip(plan, chosen, strict=True)):
             if names:
                 shapes = {name: parameters[name] for name in names}
-                self.fragments.append(Fragment(sync, shapes, dtype, key(plan.sync_seed(index), 0)))
+                self.fragments.append(FlatFragment(sync, shapes, dtype, key(plan.sync_seed(index), 0)))
         if fitted:
             self.fragments = _quarters(self.fragments)
         first = self.fragments[0].sync
@@ -135,7 +135,7 @@ class Layout:
         self.robust = any(isinstance(sync.combine, Robust) for sync in plan)
         if buffers:
             sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine)
-            self.fragments.append(Fragment(sync, buffers, dtype, 0, wide))
+            self.fragments.append(FlatFragment(sync, buffers, dtype, 0, wide))
             self.fragments[-1].slot = self.fragments[0].slot
         pieces = 0
         for fragment in self.fragments:
@@ -220,11 +220,11 @@ class Layout:
         second_period = range(self.period + 1, 2 * self.period + 1)
         return sum(1 for step in second_period if self.due(step))
 
-    def due(self, step: int) -> list[Fragment]:
+    def due(self, step: int) -> list[FlatFragment]:
         """Return the fragments that the plan sends at a step."""
         return [fragment for fragment in self.fragments if fragment.sync.when.due(step)]
 
-    def pieces(self, step: int) -> list[Piece]:
+    def pieces(self, step: int) -> list[StoredPiece]:
         """Return the pieces that the plan sends at a step."""
         return [piece for fragment in self.due(step) for piece in fragment.pieces]
 
@@ -255,7 +255,7 @@ class Layout:
         }
 
 
-def _quarters(fragments: Sequence[Fragment]) -> list[Fragment]:
+def _quarters(fragments: Sequence[FlatFragment]) -> list[FlatFragment]:
     """Return the halves of the two fragments of ``slow_link``, which are sent one after another."""
     quarters = []
     for number, fragment in enumerate(fragments):

@@ -13,10 +13,10 @@ from lightning_dopt._utils.profiling import phase
 from lightning_dopt.sync.apply import Replace
 
 from .anchors import Anchor
-from .fragments import Fragment
+from .fragments import FlatFragment
 
 
-class Weights(Protocol):
+class SiteWeights(Protocol):
     """The live tensors of a site, however they are spread over its ranks."""
 
     async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
@@ -27,7 +27,7 @@ class Weights(Protocol):
 
 
 @dataclass
-class Work:
+class FragmentWork:
     """Training since a fragment was last sent."""
 
     samples: float = 0.0
@@ -44,9 +44,9 @@ class Live:
         fragments: The fragments of the model.
     """
 
-    def __init__(self, weights: Weights, fragments: Iterable[Fragment]) -> None:
+    def __init__(self, weights: SiteWeights, fragments: Iterable[FlatFragment]) -> None:
         self.weights = weights
-        self.work = {fragment: Work() for fragment in fragments}
+        self.work = {fragment: FragmentWork() for fragment in fragments}
         self.loss = math.nan
         """The mean loss of the last samples."""
 
@@ -55,13 +55,13 @@ class Live:
         """Whether any fragment has changed since it was last sent."""
         return any(work.samples or work.written for work in self.work.values())
 
-    def take_work(self, fragments: Sequence[Fragment]) -> Work:
+    def take_work(self, fragments: Sequence[FlatFragment]) -> FragmentWork:
         """Return the work of fragments that are sent together, and count it from zero again."""
         work = self.work[fragments[0]]
-        self.work |= {fragment: Work() for fragment in fragments}
+        self.work |= {fragment: FragmentWork() for fragment in fragments}
         return work
 
-    def give_back(self, fragments: Sequence[Fragment], taken: Work) -> None:
+    def give_back(self, fragments: Sequence[FlatFragment], taken: FragmentWork) -> None:
         """Undo :meth:`take_work` for a change that is still in the live tensors."""
         for fragment in fragments:
             work = self.work[fragment]
@@ -69,15 +69,15 @@ class Live:
             work.steps += taken.steps
             work.written |= taken.written
 
-    async def read(self, fragment: Fragment) -> Tensor:
+    async def read(self, fragment: FlatFragment) -> Tensor:
         """Return a copy of the values of a fragment."""
         return fragment.flatten(await self.weights.read(fragment.names))
 
-    async def write(self, fragment: Fragment, values: Tensor) -> None:
+    async def write(self, fragment: FlatFragment, values: Tensor) -> None:
         """Overwrite the values of a fragment."""
         await self.weights.write(fragment.tensors(values))
 
-    async def as_anchors(self, sends: bool) -> dict[Fragment, Anchor]:
+    async def as_anchors(self, sends: bool) -> dict[FlatFragment, Anchor]:
         """Return new anchors with the present values."""
         return {fragment: Anchor(fragment, await self.read(fragment), sends) for fragment in self.work}
 
@@ -96,11 +96,11 @@ class Live:
                 fragment.merge(values, anchor.values, sent)
         await self.write(fragment, values)
 
-    async def restart(self, anchors: Mapping[Fragment, Anchor]) -> None:
+    async def restart(self, anchors: Mapping[FlatFragment, Anchor]) -> None:
         """Continue from the anchors, after the run has moved on without this site."""
         for fragment, anchor in anchors.items():
             if not self.work[fragment].written:
-                self.work[fragment] = Work()
+                self.work[fragment] = FragmentWork()
                 await self.write(fragment, anchor.values)
 
     async def state_of(self, anchor: Anchor, copies: bool, copies_live: bool) -> dict[str, Any]:
@@ -121,13 +121,13 @@ class Live:
     async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
         """Continue a fragment from the result of :meth:`state_of`."""
         fragment = anchor.fragment
-        self.work[fragment] = Work(saved["samples"], saved["steps"], saved.get("written", False))
+        self.work[fragment] = FragmentWork(saved["samples"], saved["steps"], saved.get("written", False))
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])
         await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
 
 
-def tensors_of(anchors: Mapping[Fragment, Anchor]) -> dict[str, Tensor]:
+def tensors_of(anchors: Mapping[FlatFragment, Anchor]) -> dict[str, Tensor]:
     """Return the values of anchors by the names of their tensors."""
     tensors: dict[str, Tensor] = {}
     for fragment, anchor in anchors.items():

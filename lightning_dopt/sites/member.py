@@ -8,8 +8,8 @@ from torch import Tensor
 
 from . import anchors
 from .client import Busy
-from .fragments import Piece
-from .joining import Entry
+from .fragments import StoredPiece
+from .joining import RunEntry
 from .layout import Layout
 from .log import Offer, OfferKey, at
 from .snapshots import Blob, needed
@@ -19,7 +19,7 @@ Messages = dict[OfferKey, dict[int, Tensor]]
 
 
 @dataclass
-class Member(Entry):
+class Member(RunEntry):
     """A site with the model of its run."""
 
     layout: Layout
@@ -39,7 +39,7 @@ class Member(Entry):
         """The name of this site in keys and records."""
         return f"{self.number}-{self.token}"
 
-    async def message(self, offer: Offer, piece: Piece) -> Tensor:
+    async def message(self, offer: Offer, piece: StoredPiece) -> Tensor:
         """Download a piece of an offer.
 
         Raises:

@@ -19,8 +19,8 @@ from . import pretrained, snapshots
 from .anchors import Anchor
 from .background import Background
 from .client import Client, DamagedError
-from .fragments import Fragment
-from .joining import Reminder
+from .fragments import FlatFragment
+from .joining import WaitReminder
 from .layout import Layout
 from .live import tensors_of
 from .log import MODEL, RUN, Record, at, parse_record, steps_in
@@ -166,10 +166,10 @@ def _layout(run: Mapping[str, Any], model: Mapping[str, Any]) -> Layout | None:
     return layout
 
 
-def _fragments(model: Mapping[str, Any]) -> list[Fragment]:
+def _fragments(model: Mapping[str, Any]) -> list[FlatFragment]:
     """Return fragments that can hold a snapshot, without the plan."""
     return [
-        Fragment(
+        FlatFragment(
             Sync(what="buffers" if about["buffers"] else "parameters"),
             {name: model["shapes"][name] for name in about["names"]},
             getattr(torch, model["dtype"]),
@@ -180,7 +180,7 @@ def _fragments(model: Mapping[str, Any]) -> list[Fragment]:
     ]
 
 
-async def _load_newest(client: Client, start: int, anchors: Mapping[Fragment, Anchor], lookup: Lookup) -> Record:
+async def _load_newest(client: Client, start: int, anchors: Mapping[FlatFragment, Anchor], lookup: Lookup) -> Record:
     problem = DamagedError(f"{client.store.url} has no snapshot yet")
     for step, site in await snapshots.complete(client, start):
         try:
@@ -192,9 +192,11 @@ async def _load_newest(client: Client, start: int, anchors: Mapping[Fragment, An
     raise problem
 
 
-async def _replay(member: Member, anchors: Mapping[Fragment, Anchor], head: Record, last: int) -> tuple[Record, str]:
+async def _replay(
+    member: Member, anchors: Mapping[FlatFragment, Anchor], head: Record, last: int
+) -> tuple[Record, str]:
     """Apply the rounds up to a step. Return the last record that was applied, and why the next was not."""
-    wait = Reminder(member.client.say, 10.0)
+    wait = WaitReminder(member.client.say, 10.0)
     while head.step < last:
         wait.remind(f"rounds to be replayed: step {head.step} of {last}")
         due = member.layout.round_after(head)

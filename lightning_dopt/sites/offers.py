@@ -11,7 +11,7 @@ from torch import Tensor
 
 from . import anchors, log
 from .client import DamagedError, each
-from .fragments import LARGEST, Piece
+from .fragments import LARGEST, StoredPiece
 from .joining import polled
 from .log import Offer, OfferKey, Record, at, number_of
 from .member import Member, Messages
@@ -31,7 +31,13 @@ class OfferChecks:
     """
 
     def __init__(
-        self, member: Member, parent: Record, own: Offer, pieces: Sequence[Piece], messages: Messages, patience: float
+        self,
+        member: Member,
+        parent: Record,
+        own: Offer,
+        pieces: Sequence[StoredPiece],
+        messages: Messages,
+        patience: float,
     ) -> None:
         self.member = member
         self.client = member.client
@@ -108,7 +114,7 @@ class OfferChecks:
         messages: dict[int, Tensor] = {}
         squares: dict[int, float] = {}
 
-        async def read(piece: Piece) -> None:
+        async def read(piece: StoredPiece) -> None:
             async with self._downloads:
                 message = await self.member.message(offer, piece)
             messages[piece.number] = message

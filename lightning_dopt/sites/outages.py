@@ -7,7 +7,7 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from .alone import Alone, Apart
-from .patience import CutOffError
+from .patience import SilentStoreError
 from .reunion import Reunion
 from .rounds import PendingRound, StoreRounds
 
@@ -121,7 +121,7 @@ class Outages:
             self.client.warn(f"has nothing left to train, and waits for {self.client.store.url} to end with one model")
         try:
             await self.rounds.patience.at_the_end(self._reunion)
-        except CutOffError:
+        except SilentStoreError:
             self._reunion.cancel()
             self.has_given_up = True
 

@@ -18,7 +18,7 @@ from . import log, snapshots
 from .alone import Apart
 from .anchors import Anchor
 from .client import Client, now
-from .joining import Entry
+from .joining import RunEntry
 from .log import Record, at, parse_record, step_of, to_json
 from .pretrained import nothing
 from .snapshots import Blob
@@ -49,11 +49,11 @@ class Saved:
         await snapshots.load(self.client, self.record.step, self.record.snapshot, anchors, nothing)
 
 
-def _client(entry: Entry, folder: Path) -> Client:
+def _client(entry: RunEntry, folder: Path) -> Client:
     return Client(FolderStore(folder), _TIMEOUT, entry.client.warn)
 
 
-async def saved_in(entry: Entry, folder: Path) -> Saved | None:
+async def saved_in(entry: RunEntry, folder: Path) -> Saved | None:
     """Return the newest state in the copy of one run; ``None`` if it has none.
 
     Raises:
@@ -74,7 +74,7 @@ async def saved_in(entry: Entry, folder: Path) -> Saved | None:
     return Saved(client, model, record, Apart(**json.loads(apart)))
 
 
-async def newest(entry: Entry) -> Saved | None:
+async def newest(entry: RunEntry) -> Saved | None:
     """Return the state that this machine has saved last, of whichever run."""
     assert entry.options.folder is not None
     records = sorted(entry.options.folder.glob("own/*/rounds/[0-9]*"), key=lambda path: path.stat().st_mtime)
@@ -92,7 +92,7 @@ class OwnCopy:
         tasks: Background tasks of this site.
     """
 
-    def __init__(self, entry: Entry, model: Mapping[str, Any], tasks: Tasks) -> None:
+    def __init__(self, entry: RunEntry, model: Mapping[str, Any], tasks: Tasks) -> None:
         assert entry.options.folder is not None
         self.entry = entry
         self.tasks = tasks

@@ -19,7 +19,7 @@ LAST_WAIT = 120.0
 """Seconds for which a machine under a launcher waits for a silent store, once it has nothing left to train."""
 
 
-class CutOffError(Exception):
+class SilentStoreError(Exception):
     """The store is silent, and the site has stopped waiting for a task, which continues."""
 
     def __init__(self, task: asyncio.Future[Any]) -> None:
@@ -34,7 +34,7 @@ def may_train_alone(member: Member) -> bool:
 
 
 class Patience:
-    """Waits for work that needs the store, and raises :class:`CutOffError` if that stays silent.
+    """Waits for work that needs the store, and raises :class:`SilentStoreError` if that stays silent.
 
     Args:
         pace: Pace of this site, with its history.
@@ -70,7 +70,7 @@ class Patience:
                 has_waited_enough = self.client.is_cut_off and now() - began >= seconds
                 # Training alone begins with a copy of the anchors, so they must not be between two records.
                 if has_waited_enough and not self.history.changing:
-                    raise CutOffError(task)
+                    raise SilentStoreError(task)
                 await asyncio.wait([task], timeout=0.25)
         except asyncio.CancelledError:
             task.cancel()

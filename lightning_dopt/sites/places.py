@@ -26,14 +26,14 @@ _LONGEST_FILE = 1024
 
 
 @dataclass(frozen=True)
-class Place:
+class RunPlace:
     """The address of a store, with the invitation if it is a host."""
 
     url: str
     invitation: Invitation | None = None
 
     @classmethod
-    def of(cls, invitation: Invitation) -> Place:
+    def of(cls, invitation: Invitation) -> RunPlace:
         """Return the place of a host."""
         return cls(invitation.url, invitation)
 
@@ -47,7 +47,7 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Machine:
+class MachineFile:
     """The file in which ``dopt host`` and ``dopt join`` remember a machine's name and its run."""
 
     name: str
@@ -56,7 +56,7 @@ class Machine:
     hosts: bool
 
     @classmethod
-    def read(cls, folder: Path) -> Machine | None:
+    def read(cls, folder: Path) -> MachineFile | None:
         """Return the machine that has used a folder; ``None`` if none has.
 
         Raises:
@@ -84,7 +84,7 @@ def is_hosted(text: str) -> bool:
     return _word_in(text) is not None or os.path.isfile(os.path.join(os.path.expanduser(text), MACHINE))
 
 
-def locate(text: str) -> Place:
+def locate(text: str) -> RunPlace:
     """Return the place that a user means. The folder of a host stands for its files, whether it runs or not.
 
     Args:
@@ -95,18 +95,18 @@ def locate(text: str) -> Place:
     """
     word = _word_in(text)
     if word is not None:
-        return Place.of(Invitation.parse(word))
+        return RunPlace.of(Invitation.parse(word))
     folder = Path(os.path.expanduser(check_url(text, "dopt")))
     if "://" in text:
-        return Place(text)
-    machine = Machine.read(folder)
+        return RunPlace(text)
+    machine = MachineFile.read(folder)
     if machine is None:
-        return Place(text)
+        return RunPlace(text)
     if machine.hosts:
-        return Place(str(folder / OBJECTS))
+        return RunPlace(str(folder / OBJECTS))
     if machine.store.startswith(PREFIX):
-        return Place.of(Invitation.parse(machine.store))
-    return Place(machine.store)
+        return RunPlace.of(Invitation.parse(machine.store))
+    return RunPlace(machine.store)
 
 
 def own_copy(folder: str | Path) -> Path | None:

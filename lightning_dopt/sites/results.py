@@ -16,8 +16,8 @@ from lightning_dopt._utils.profiling import phase
 from . import anchors, closing, log, snapshots, trees
 from .client import DamagedError, each
 from .closing import Timing
-from .fragments import LARGEST, Fragment, Piece
-from .joining import Reminder
+from .fragments import LARGEST, FlatFragment, StoredPiece
+from .joining import WaitReminder
 from .layout import Round
 from .log import Offer, Record, at, read_record
 from .member import Member, Messages
@@ -45,7 +45,7 @@ class Result:
         self.messages = messages
         self.round = due
         self.pieces = due.pieces
-        self.directions: dict[Fragment, Tensor] = {}
+        self.directions: dict[FlatFragment, Tensor] = {}
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
@@ -84,11 +84,11 @@ class Result:
             return [blob.file for blob in blobs]
         return await snapshots.download(self.client, at(log.ALONE, offer.model, offer.site))
 
-    async def apply(self, shared: Mapping[Fragment, anchors.Anchor]) -> None:
+    async def apply(self, shared: Mapping[FlatFragment, anchors.Anchor]) -> None:
         """Take the outer steps, and free :attr:`directions`. Then average with the model of a site that returns."""
         record = self.record
 
-        def step(fragment: Fragment) -> None:
+        def step(fragment: FlatFragment) -> None:
             shared[fragment].step(self.directions.pop(fragment), record.is_tail, record.is_written, record.replicas)
             fragment.release_memory()
 
@@ -100,23 +100,23 @@ class Result:
                 with file:
                     await asyncio.to_thread(anchor.average_with, file, record.merged.share)
 
-    def _done(self, piece: Piece) -> None:
+    def _done(self, piece: StoredPiece) -> None:
         """Free the messages of a combined piece. Their memory shrinks as that of :attr:`directions` is filled."""
         del self._missing[piece.number]
         for known in self.messages.values():
             known.pop(piece.number, None)
         piece.release()
 
-    def _direction_of(self, piece: Piece) -> Tensor:
+    def _direction_of(self, piece: StoredPiece) -> Tensor:
         return self.directions[piece.fragment][piece.start : piece.stop]
 
-    async def _message(self, offer: Offer, piece: Piece) -> Tensor:
+    async def _message(self, offer: Offer, piece: StoredPiece) -> Tensor:
         known = self.messages.get(offer.key, {})
         if piece.number in known:
             return known[piece.number]
         return await self.member.message(offer, piece)
 
-    async def _from_offers(self, piece: Piece) -> None:
+    async def _from_offers(self, piece: StoredPiece) -> None:
         counted = self.record.counted
         found = {}
 
@@ -148,7 +148,7 @@ class Result:
         overdue = 0.0
         if not self.reads_only:
             overdue = self._averaging_seconds(sites) + timing.head_start
-        wait = Reminder(self.client.warn)
+        wait = WaitReminder(self.client.warn)
         averaging: asyncio.Future[None] | None = None
         try:
             while True:
@@ -197,7 +197,7 @@ class Result:
         piece = max(self.pieces, key=lambda piece: piece.nbytes)
         return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
 
-    async def _read_if_over(self, piece: Piece) -> bool:
+    async def _read_if_over(self, piece: StoredPiece) -> bool:
         """Return whether the next round has closed, and read the mean of a piece if so.
 
         All means existed then. A site that has slept must not create one again, from offers that may be deleted.
@@ -212,7 +212,7 @@ class Result:
             raise DamagedError(f"{self.client.store.url}: {at('means', self.record.step, piece.number)} is missing")
         return True
 
-    async def _average(self, piece: Piece) -> None:
+    async def _average(self, piece: StoredPiece) -> None:
         """Create the mean of a piece, without bad messages. If two sites do, the first wins, and all read its bytes."""
         if piece.number not in self._missing:
             return
@@ -248,7 +248,7 @@ class Result:
             content = await self.client.decide(at("means", step, piece.number), content)
         self._use_mean(piece, content)
 
-    def _encode_mean(self, piece: Piece, good: list[tuple[Offer, Tensor]], left_out: dict[str, str]) -> bytes:
+    def _encode_mean(self, piece: StoredPiece, good: list[tuple[Offer, Tensor]], left_out: dict[str, str]) -> bytes:
         values = piece.zeros()
         if good:
             scale = 1.0
@@ -261,7 +261,7 @@ class Result:
             values.fill_(math.nan)
         return trees.pack({"mean": piece.encode(values, self.record.step, 0, mean=True), "left_out": left_out})
 
-    def _outsized(self, piece: Piece, norms: dict[int, float]) -> list[int]:
+    def _outsized(self, piece: StoredPiece, norms: dict[int, float]) -> list[int]:
         """Find the messages that are large for this piece, and larger than the norm in their offer suggests.
 
         The closer has checked that norm. A site with data of its own may rightly change one piece more than others do.
@@ -275,12 +275,12 @@ class Result:
         limit = min(closing.NORM_LIMIT * share, 1.001)
         return [index for index in suspects if norms[index] > limit * counted[index].norm]
 
-    async def _read_mean(self, piece: Piece) -> None:
+    async def _read_mean(self, piece: StoredPiece) -> None:
         content = await self.client.read_expected(at("means", self.record.step, piece.number))
         if content is not None:
             self._use_mean(piece, content)
 
-    def _use_mean(self, piece: Piece, content: bytes) -> None:
+    def _use_mean(self, piece: StoredPiece, content: bytes) -> None:
         if piece.number not in self._missing:
             return
         mean = trees.unpack(content)

@@ -16,7 +16,7 @@ from .anchors import IN_MEMORY
 from .client import now
 from .history import History
 from .log import Offer, Record, at
-from .sender import Sender
+from .sender import OfferSender
 from .steps import StepCounter
 
 FARTHEST = 1000
@@ -47,7 +47,7 @@ class Reunion:
         counter: The steps of the site, which continue meanwhile.
     """
 
-    def __init__(self, alone: Alone, sender: Sender, counter: StepCounter) -> None:
+    def __init__(self, alone: Alone, sender: OfferSender, counter: StepCounter) -> None:
         self.alone = alone
         self.sender = sender
         self.counter = counter

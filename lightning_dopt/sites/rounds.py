@@ -18,13 +18,13 @@ from lightning_dopt.sync.apply import Lerp
 from lightning_dopt.sync.ladder import Rung
 
 from .anchors import fingerprint
-from .fragments import Fragment
+from .fragments import FlatFragment
 from .layout import Round
-from .live import Live, Work
+from .live import FragmentWork, Live
 from .log import Offer, Record
 from .pace import Pace
 from .patience import Patience
-from .sender import Outcome, Sender
+from .sender import OfferSender, Outcome
 from .snapshot_writer import SnapshotWriter
 from .standing import Standing
 from .steps import StepCounter
@@ -34,16 +34,16 @@ from .steps import StepCounter
 class PendingRound:
     """A round that this site has begun, and has not applied."""
 
-    fragments: list[Fragment]
-    work: Work
-    sent: dict[Fragment, Tensor] | None
+    fragments: list[FlatFragment]
+    work: FragmentWork
+    sent: dict[FlatFragment, Tensor] | None
     """The values that were sent, if their merge needs them; ``None`` if the offer only says that this site is there."""
     outcome: asyncio.Future[Outcome | None]
     """``None`` if the offer was made ahead of its round, and then withdrawn."""
 
 
 class StoreRounds:
-    """Sends and applies the rounds of a site. Its coroutines raise :class:`~.patience.CutOffError` if the store stays silent.
+    """Sends and applies the rounds of a site. Its coroutines raise :class:`~.patience.SilentStoreError` if the store stays silent.
 
     Args:
         counter: The steps of this site.
@@ -61,7 +61,7 @@ class StoreRounds:
         self.member = pace.member
         self.client = pace.client
         self.layout = pace.member.layout
-        self.sender = Sender(pace, standing)
+        self.sender = OfferSender(pace, standing)
         self.snapshots = SnapshotWriter(pace.history, pace.tasks)
         self.patience = Patience(pace)
         self.pending: deque[PendingRound] = deque()
@@ -111,8 +111,8 @@ class StoreRounds:
         fragments = due.fragments
         if any(pending.fragments == fragments for pending in self.pending):
             # The last change of these fragments is still pending, so this offer only says that the site is there.
-            outcome = self._start(self._offer(due, Work(), ()), {})
-            self.pending.append(PendingRound(fragments, Work(), None, outcome))
+            outcome = self._start(self._offer(due, FragmentWork(), ()), {})
+            self.pending.append(PendingRound(fragments, FragmentWork(), None, outcome))
             return
 
         work = self._take_work(due)
@@ -122,15 +122,15 @@ class StoreRounds:
         sent = {fragment: flat for fragment, flat in values.items() if fragment.merge.needs_sent}
         self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values)))
 
-    def _take_work(self, due: Round) -> Work:
+    def _take_work(self, due: Round) -> FragmentWork:
         work = self.live.take_work(due.fragments)
         keeps_own_weights = self.pace.has_stepped and isinstance(due.fragments[0].merge, Lerp)
         # Such weights differ from the anchors even without training, and only an offer with samples has pieces.
         if not work.samples and (keeps_own_weights or work.written):
-            return Work(samples=1.0, steps=due.period, written=work.written)
+            return FragmentWork(samples=1.0, steps=due.period, written=work.written)
         return work
 
-    def _offer(self, due: Round, work: Work, anchor_values: tuple[float, ...]) -> Offer:
+    def _offer(self, due: Round, work: FragmentWork, anchor_values: tuple[float, ...]) -> Offer:
         """Return this site's offer, with ``anchor_values`` as its fingerprint."""
         step = self.counter.step
         is_tail = self.ended and step < due.step
@@ -156,7 +156,7 @@ class StoreRounds:
         signs = due.signs and not masked and not is_tail
         return replace(self.pace.with_times(offer), signs=signs, masked=masked)
 
-    def _start(self, offer: Offer, values: dict[Fragment, Tensor]) -> asyncio.Future[Outcome | None]:
+    def _start(self, offer: Offer, values: dict[FlatFragment, Tensor]) -> asyncio.Future[Outcome | None]:
         """Hand an offer to the sender, which takes it through its round in the background."""
         tasks = self.pace.tasks
         if not self.pending:
@@ -227,7 +227,7 @@ class StoreRounds:
         elif own.samples:  # an offer without pieces says nothing about the link
             self.pace.keeps_up()
 
-    def _values_at_send(self, pending: PendingRound) -> dict[Fragment, Tensor]:
+    def _values_at_send(self, pending: PendingRound) -> dict[FlatFragment, Tensor]:
         """Return the values from which the merge measures the steps since the send."""
         if pending.sent is not None:
             return pending.sent

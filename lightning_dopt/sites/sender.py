@@ -16,7 +16,7 @@ from . import log, snapshots, trees
 from .client import each, now
 from .closer import Closer
 from .closing import Timing
-from .fragments import Fragment
+from .fragments import FlatFragment
 from .layout import Round
 from .log import Offer, Record, at, read_record, to_json
 from .member import Messages
@@ -42,7 +42,7 @@ class Outcome(NamedTuple):
         return is_ordinary and self.result is not None and site in record.on_time
 
 
-class Sender:
+class OfferSender:
     """Takes the offers of a site through their rounds.
 
     Args:
@@ -61,7 +61,7 @@ class Sender:
         self._upload: asyncio.Future[None] | None = None
 
     async def round_after(
-        self, earlier: asyncio.Future[Outcome | None], offer: Offer, live: dict[Fragment, Tensor], last: float
+        self, earlier: asyncio.Future[Outcome | None], offer: Offer, live: dict[FlatFragment, Tensor], last: float
     ) -> Outcome | None:
         """Wait for an ``earlier`` round, and then take an offer that was made ahead through the next one.
 
@@ -82,7 +82,7 @@ class Sender:
         return await self.round(offer, live, parent, is_early=True)
 
     async def round(
-        self, offer: Offer, live: dict[Fragment, Tensor], parent: Record | None = None, is_early: bool = False
+        self, offer: Offer, live: dict[FlatFragment, Tensor], parent: Record | None = None, is_early: bool = False
     ) -> Outcome:
         """Upload, wait for the record, and download its result; training may continue meanwhile.
 
@@ -160,7 +160,7 @@ class Sender:
         if self._upload is not None:
             self._upload.cancel()
 
-    def _encode(self, offer: Offer, due: Round, live: Mapping[Fragment, Tensor]) -> tuple[Offer, dict[int, Tensor]]:
+    def _encode(self, offer: Offer, due: Round, live: Mapping[FlatFragment, Tensor]) -> tuple[Offer, dict[int, Tensor]]:
         """Return the offer with its norm or its problem, and its messages by piece. Runs in a worker thread."""
         messages: dict[int, Tensor] = {}
         total = 0.0

@@ -16,15 +16,15 @@ from . import start as starting
 from .alone import Alone
 from .heartbeats import Heartbeats
 from .history import History
-from .joining import Entry
+from .joining import RunEntry
 from .layout import Layout
-from .live import Live, Weights, tensors_of
+from .live import Live, SiteWeights, tensors_of
 from .log import Record, at
 from .member import Member
 from .outages import Outages
 from .own_copy import OwnCopy
 from .pace import Pace
-from .patience import CutOffError, may_train_alone
+from .patience import SilentStoreError, may_train_alone
 from .pretrained import Lookup, nothing
 from .results import Result
 from .rounds import StoreRounds
@@ -69,7 +69,7 @@ class Site:
     _beating: asyncio.Future[None]
 
     def __init__(
-        self, entry: Entry, layout: Layout, weights: Weights, end: float = math.inf, estimate: float = math.inf
+        self, entry: RunEntry, layout: Layout, weights: SiteWeights, end: float = math.inf, estimate: float = math.inf
     ) -> None:
         self.entry = entry
         self.layout = layout
@@ -197,7 +197,7 @@ class Site:
             return False
         try:
             return not await self.rounds.patience.for_seconds(self.client.names(log.CONSTANTS), 0.0)
-        except CutOffError as error:
+        except SilentStoreError as error:
             error.task.cancel()
             return False
 
@@ -357,7 +357,7 @@ class Site:
         self.standing.spoiled = False
         try:
             await self._take_due_rounds()
-        except CutOffError as error:
+        except SilentStoreError as error:
             await self._begin_outage(error)
         self._synced_at = self.step
         if self.ended:
@@ -373,7 +373,7 @@ class Site:
         else:
             await self.rounds.take_due()
 
-    async def _begin_outage(self, error: CutOffError) -> None:
+    async def _begin_outage(self, error: SilentStoreError) -> None:
         await self._outages.begin(error.task)
         await self._save_copy()
 
@@ -390,7 +390,7 @@ class Site:
         if not self._outages.has_given_up:
             try:
                 await self.rounds.patience.at_the_end(self._say_goodbye())
-            except CutOffError:
+            except SilentStoreError:
                 self.client.warn("has the run's last model, but could not tell the silent store that it has ended")
         if self._copy is not None:
             await self._copy.wait()
@@ -403,7 +403,7 @@ class Site:
             try:
                 await self._take_last_rounds()
                 break
-            except CutOffError as error:
+            except SilentStoreError as error:
                 await self._begin_outage(error)
         # A second flush must not undo what hooks have written since the first, such as the best weights.
         if self._flushed != (self.model_id, self.step):

@@ -13,7 +13,7 @@ from .alone import Alone, Apart
 from .closing import BEATING_SITES
 from .heartbeats import Heartbeats
 from .history import History
-from .joining import Entry
+from .joining import RunEntry
 from .live import Live, tensors_of
 from .member import Member
 from .own_copy import Saved
@@ -21,7 +21,7 @@ from .own_copy import Saved
 _JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading the model
 
 
-async def copy_to_host(entry: Entry, description: dict[str, Any]) -> Saved | None:
+async def copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved | None:
     """Return this machine's copy of a run that it had joined, if it now hosts one that has no model yet.
 
     Raises:

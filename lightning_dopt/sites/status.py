@@ -36,7 +36,7 @@ class NoRunError(RefusalError):
 
 
 @dataclass
-class _Site:
+class _SiteCounts:
     name: str
     counted: int = 0
     late: int = 0
@@ -49,7 +49,7 @@ class _Site:
     seen: float = 0.0
 
 
-class _Rounds:
+class _RoundSlots:
     """The slot and period of each round: as the plan fixes them, or as the records have fitted them to the link."""
 
     def __init__(self, model: Mapping[str, Any], records: Sequence[Record]) -> None:
@@ -113,7 +113,7 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     progress = await _progress(client, head, model["end"], rounds=len(steps) - 1)
     lines = [f"{client.store.url}: {_model(model, head)}", progress, ""]
     host = (await client.read_as_stored(FOUNDER) or b"").decode(errors="replace").strip()
-    lines += _table(await _sites(client, records[1:], _Rounds(model, records)), _fragments(model), host)
+    lines += _table(await _sites(client, records[1:], _RoundSlots(model, records)), _fragments(model), host)
     if len(steps) > len(records):
         lines.append(f"counts are of the last {len(records) - 1} rounds")
     left_out = [offer for record in records for offer in record.offers if offer.problem]
@@ -180,8 +180,8 @@ def _return(offer: Offer) -> str:
     return f"step {offer.reached}: {offer.name} returned from training alone; {outcome}"
 
 
-async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> list[_Site]:
-    sites: dict[int, _Site] = {}
+async def _sites(client: Client, records: Sequence[Record], rounds: _RoundSlots) -> list[_SiteCounts]:
+    sites: dict[int, _SiteCounts] = {}
 
     async def read(number: str) -> None:
         try:
@@ -190,13 +190,13 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> 
             name = None
         if not isinstance(name, str) or not NAME.fullmatch(name):
             name = number
-        sites[int(number)] = _Site(name)
+        sites[int(number)] = _SiteCounts(name)
 
     await each(read, filter(str.isdecimal, await client.names("sites")), 16)
     counted: dict[int, set[int]] = {}
     for record in records:
         for offer in record.offers:
-            site = sites.setdefault(offer.number, _Site(offer.name))
+            site = sites.setdefault(offer.number, _SiteCounts(offer.name))
             site.last = offer
             site.seen = record.time
             counted.setdefault(offer.number, set())
@@ -220,7 +220,7 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _Rounds) -> 
     return [site for _, site in sorted(sites.items())]
 
 
-def _table(sites: Sequence[_Site], fragments: int, host: str) -> list[str]:
+def _table(sites: Sequence[_SiteCounts], fragments: int, host: str) -> list[str]:
     rows = [("site", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
     for site in sites:
         last = site.last

@@ -72,10 +72,10 @@ class Folder:
         """The name under which a host lists this machine until its command has joined."""
         return self.name[: _LONGEST_NAME - len(STARTING)] + STARTING
 
-    def remember(self, place: places.Place, hosts: bool) -> None:
+    def remember(self, place: places.RunPlace, hosts: bool) -> None:
         """Keep the name for the next start, and the way to the run for ``dopt status``, ``stop`` and ``export``."""
         store = place.url if place.invitation is None else place.invitation.word
-        self.write(places.MACHINE, places.Machine(self.name, store, hosts).to_text())
+        self.write(places.MACHINE, places.MachineFile(self.name, store, hosts).to_text())
 
     def write(self, name: str, text: str) -> None:
         """Replace a file at once, with one that only this user can read."""
@@ -105,7 +105,7 @@ class Folder:
             time.sleep(0.05)
 
     def _earlier_name(self) -> str | None:
-        machine = places.Machine.read(self.path)
+        machine = places.MachineFile.read(self.path)
         if machine is None:
             return None
         return machine.name

@@ -33,7 +33,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     service = server.Host(folder.path, options.port, options.bind, name=folder.name)
     service.start()
     try:
-        place = places.Place.of(service.invitation(inside))
+        place = places.RunPlace.of(service.invitation(inside))
         folder.remember(place, hosts=True)
         _invite(service, options, folder, launcher)
         if not options.command:

@@ -22,7 +22,7 @@ REMIND_SECONDS = 60.0
 GOODBYE_SECONDS = 5.0
 
 
-def find_run(options: JoinOptions) -> places.Place:
+def find_run(options: JoinOptions) -> places.RunPlace:
     """Return the place of the run that the user names.
 
     Raises:
@@ -38,7 +38,7 @@ def find_run(options: JoinOptions) -> places.Place:
         if options.address is None:
             return place
         try:
-            return places.Place.of(place.invitation.at(options.address))
+            return places.RunPlace.of(place.invitation.at(options.address))
         except RefusalError as error:
             raise RefusalError(f"--address {options.address}: {error}") from None
     if options.address is not None:
@@ -52,7 +52,7 @@ def find_run(options: JoinOptions) -> places.Place:
     return replace(place, url=os.path.abspath(os.path.expanduser(place.url)))
 
 
-async def join(place: places.Place, folder: Folder, launcher: Launcher) -> int:
+async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> int:
     """Run the command as a machine of the run at a place, and return its exit status.
 
     Raises:
@@ -119,7 +119,7 @@ async def _until_joined(training: asyncio.Future[int], folder: Folder) -> None:
             return
 
 
-async def _say_goodbye(place: places.Place, name: str) -> None:
+async def _say_goodbye(place: places.RunPlace, name: str) -> None:
     """Tell the host that it need not wait for this machine, however the command has ended."""
     store = place.open(name=name)
     with suppress(asyncio.TimeoutError, OSError):  # then the host stops waiting by itself

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from .child import Child
 from .folder import Folder
-from .options import Options
+from .options import LauncherOptions
 from .runtime import invitation, places
 
 GRACE = 120.0
@@ -31,7 +31,7 @@ class Launcher:
         options: The command and its restarts.
     """
 
-    def __init__(self, name: str, folder: Folder, options: Options) -> None:
+    def __init__(self, name: str, folder: Folder, options: LauncherOptions) -> None:
         self._name = name
         self._folder = folder
         self._options = options
@@ -76,7 +76,7 @@ class Launcher:
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self.stopped.wait(), seconds)
 
-    async def train(self, place: places.Place) -> int:
+    async def train(self, place: places.RunPlace) -> int:
         """Run the command until it ends for good, and return its exit status."""
         allowed = self._options.restarts
         restarts = 0
@@ -108,7 +108,7 @@ class Launcher:
             advice = 'with another strategy than "slow_link" it never will, and trains alone'
             self.say(f"the command has not joined the run after {JOIN_SECONDS:g} s; {advice}")
 
-    def _environment(self, place: places.Place) -> dict[str, str]:
+    def _environment(self, place: places.RunPlace) -> dict[str, str]:
         environment = dict(os.environ, DOPT_STORE=place.url, DOPT_SITE=self._folder.name)
         environment["DOPT_DIR"] = str(self._folder.path)
         environment["DOPT_STARTED"] = repr(self._started)

@@ -37,7 +37,7 @@ Exit status: that of the command; 2 for bad options, a folder in use, or an invi
 
 
 @dataclass(frozen=True)
-class Options:
+class LauncherOptions:
     """The options of both commands."""
 
     command: list[str]
@@ -48,7 +48,7 @@ class Options:
 
 
 @dataclass(frozen=True)
-class HostOptions(Options):
+class HostOptions(LauncherOptions):
     """The options of ``dopt host``."""
 
     port: int
@@ -56,13 +56,13 @@ class HostOptions(Options):
 
 
 @dataclass(frozen=True)
-class JoinOptions(Options):
+class JoinOptions(LauncherOptions):
     """The options of ``dopt join``."""
 
     run: str | None = field(repr=False)
 
 
-class _Parser(argparse.ArgumentParser):
+class _LauncherParser(argparse.ArgumentParser):
     def __init__(self, name: str, usage: str, description: str) -> None:
         super().__init__(
             f"dopt {name}", f"dopt {name} {usage}", description, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -99,7 +99,7 @@ def parse_host(words: Sequence[str]) -> HostOptions:
     Raises:
         ValueError: a bad option, or a command that does not exist.
     """
-    parser = _Parser("host", "[OPTION ...] [-- COMMAND ...]", _HOST)
+    parser = _LauncherParser("host", "[OPTION ...] [-- COMMAND ...]", _HOST)
     parser.add_argument("--port", type=int, default=PORT, help=f"the TCP port to open (default {PORT})")
     address = "the address under which others reach this port (default: that of this machine's default route)"
     parser.add_argument("--address", metavar="HOST[:PORT]", help=address)
@@ -117,7 +117,7 @@ def parse_join(words: Sequence[str]) -> JoinOptions:
     Raises:
         ValueError: a bad option, or a command that does not exist.
     """
-    parser = _Parser("join", "[INVITATION] [OPTION ...] -- COMMAND ...", _JOIN)
+    parser = _LauncherParser("join", "[INVITATION] [OPTION ...] -- COMMAND ...", _JOIN)
     run = (
         f"the word that `dopt host` prints, or a file with it (default: the variable {invitation.VARIABLE}); "
         "or s3://, gs:// or az:// with a bucket and a path; or a folder that all machines share"

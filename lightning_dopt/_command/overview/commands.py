@@ -23,7 +23,7 @@ else:
 _ABOUT = {"status": "Show a run and its machines.", "stop": "End a run after its next round."}
 
 
-class _Parser(argparse.ArgumentParser):
+class _RefusingParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise RefusalError(message)
 
@@ -46,8 +46,8 @@ def command(name: str, words: Sequence[str]) -> str:
         raise as_refusal(OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy")) from error
 
 
-def _parser(name: str) -> _Parser:
-    parser = _Parser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
+def _parser(name: str) -> _RefusingParser:
+    parser = _RefusingParser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
     if name == "status":
         parser.add_argument("url", metavar="RUN", help=sources.RUN_HELP)
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")

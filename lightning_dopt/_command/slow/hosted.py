@@ -26,7 +26,7 @@ def launchers(options: Options) -> tuple[list[list[str]], dict[str, str]]:
         folders = [Path(FOLDER)] * options.nodes
         of_host = options.disks / "node0" / FOLDER
     try:
-        own = identity.Identity.of(of_host)
+        own = identity.HostIdentity.of(of_host)
     except OSError as error:
         raise SetupError(f"--hosted: {error}") from error
     port = options.open_ports[0] if options.open_ports else PORT

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from aiohttp import WSMsgType, web
 
 from . import wire
-from .frames import Encoder
-from .journal import Journal
+from .frames import FrameEncoder
+from .journal import ChangeJournal
 from .listener import Connection
 
 MESSAGE = 4096
@@ -32,7 +32,7 @@ class Visit(NamedTuple):
 class Feeds:
     """Serves the feeds, and knows when each machine was last heard."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: ChangeJournal) -> None:
         self._journal = journal
         self.heard: dict[str, Visit] = {}
         """The last visit of each named client that has not said goodbye."""
@@ -82,7 +82,7 @@ class Feeds:
     async def _send(
         self, socket: web.WebSocketResponse, connection: Connection, after: int | None, moving: Callable[[], list[str]]
     ) -> None:
-        encoder = Encoder()
+        encoder = FrameEncoder()
         reported = time.monotonic()
         with contextlib.suppress(ConnectionError):
             while True:

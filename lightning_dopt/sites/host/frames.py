@@ -18,14 +18,14 @@ Frame = tuple[int, Change]
 _HEAD = struct.Struct("!BQqHh")  # kind, sequence number, and the lengths of object, key and content; -1 for none
 
 
-class Encoder:
+class FrameEncoder:
     """Compresses the frames of one feed together: keys and records repeat most of what came before them."""
 
     def __init__(self) -> None:
         self._stream = zlib.compressobj(level=3, memLevel=6)
 
     def encode(self, frames: Iterable[Frame]) -> bytes:
-        """Return bytes from which a :class:`Decoder` can read all of these frames."""
+        """Return bytes from which a :class:`FrameDecoder` can read all of these frames."""
         return self._stream.compress(b"".join(map(_packed, frames))) + self._stream.flush(zlib.Z_SYNC_FLUSH)
 
 
@@ -37,7 +37,7 @@ def _packed(frame: Frame) -> bytes:
     return _HEAD.pack(kind, change.sequence, length, len(key), attached) + key + (change.content or b"")
 
 
-class Decoder:
+class FrameDecoder:
     """Reads the frames of one feed."""
 
     def __init__(self) -> None:

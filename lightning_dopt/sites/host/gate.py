@@ -18,7 +18,7 @@ _ANSWER = f"HTTP/1.1 401 Unauthorized\r\nConnection: close\r\nContent-Length: {l
 _AUTHORIZATION = re.compile(rb"\r\nAuthorization: ([^\r\n]*)", re.IGNORECASE)
 
 
-class Gate(asyncio.Protocol):
+class CredentialGate(asyncio.Protocol):
     """Reads the head of the first request, and hands the connection over if it has the credential.
 
     Args:

@@ -26,7 +26,7 @@ _SECRET = re.compile(rb"^secret: ([0-9a-f]{%d})$" % (2 * SECRET_BYTES), re.MULTI
 
 
 @dataclass(frozen=True)
-class Identity:
+class HostIdentity:
     """The TLS settings of a host, the SHA-256 of its certificate, and its secret."""
 
     context: ssl.SSLContext
@@ -34,7 +34,7 @@ class Identity:
     secret: bytes = field(repr=False)
 
     @classmethod
-    def of(cls, folder: Path) -> Identity:
+    def of(cls, folder: Path) -> HostIdentity:
         """Load the identity in a folder, after creating it if there is none.
 
         Raises:

@@ -16,7 +16,7 @@ STATE_BYTES = 256 << 10
 """Contents that are sent with the whole index. More would delay a client's start on a slow link."""
 
 
-class Journal:
+class ChangeJournal:
     """Numbers the changes of an index, and keeps the last ones."""
 
     def __init__(self, index: Index) -> None:

@@ -18,7 +18,7 @@ from yarl import URL
 
 from . import wire
 from .dialer import FAILURES, Dialer
-from .frames import Decoder
+from .frames import FrameDecoder
 from .invitation import Invitation
 from .mirror import Mirror
 
@@ -37,7 +37,7 @@ CATCH_UP = 1.0
 TICK = 0.1
 
 
-class Link:
+class ClientLink:
     """The feed and the requests of one client, on the running event loop.
 
     Args:
@@ -304,7 +304,7 @@ class Link:
         self._known = True
         self._note(headers)
         self.mirror.begin()
-        decoder = Decoder()
+        decoder = FrameDecoder()
         answered = time.monotonic()
         self._hear_feed()
         while True:

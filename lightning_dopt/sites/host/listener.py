@@ -17,7 +17,7 @@ from typing import TypeVar
 from lightning_dopt_command import as_refusal
 
 from . import wire
-from .gate import Gate
+from .gate import CredentialGate
 from .tls import Tls
 
 T = TypeVar("T")
@@ -89,7 +89,7 @@ def listen(bind: str, port: int) -> socket.socket:
 
 
 class Listener:
-    """Hands the connections of a port to HTTP protocols, once they have passed a :class:`Gate`.
+    """Hands the connections of a port to HTTP protocols, once they have passed a :class:`CredentialGate`.
 
     Args:
         port: The listening socket.
@@ -153,7 +153,7 @@ class Listener:
         await asyncio.gather(*self._handshakes)
 
     async def _shake_hands(self, protocol: asyncio.Protocol, accepted: socket.socket) -> None:
-        tls = Tls(Gate(self.credential, protocol), self._context)
+        tls = Tls(CredentialGate(self.credential, protocol), self._context)
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: tls, accepted)

@@ -16,7 +16,7 @@ from typing import IO
 
 from . import wire
 from .index import Change, Index, is_pushed
-from .journal import Journal
+from .journal import ChangeJournal
 
 OBJECTS, UPLOADS = "objects", "uploads"
 """Folders within the host's."""
@@ -44,7 +44,7 @@ class Objects:
         index = Index()
         for key, length in sorted(self._scan("").items()):
             index.apply(Change(0, key, length))
-        self.journal = Journal(index)
+        self.journal = ChangeJournal(index)
         self._locked: set[str] = set()
         self._released = asyncio.Event()
         self._folders = threading.Lock()

@@ -23,7 +23,7 @@ from lightning_dopt_command import as_refusal
 from ..log import STOP
 from . import wire
 from .handlers import Handlers
-from .identity import Identity
+from .identity import HostIdentity
 from .invitation import Invitation, split_address
 from .listener import IDLE_SECONDS, Listener, listen
 from .objects import Objects
@@ -69,7 +69,7 @@ class Host:
         self._name = name
         self._bind = bind
         self._congestion = congestion
-        self._identity: Identity | None = None
+        self._identity: HostIdentity | None = None
         self._handlers: Handlers | None = None
         self._started = contextlib.ExitStack()
 
@@ -86,7 +86,7 @@ class Host:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise as_refusal(OSError(f"another host serves {self.folder}; end it, or take another --dir")) from None
-            self._identity = identity = Identity.of(self.folder)
+            self._identity = identity = HostIdentity.of(self.folder)
             port = stack.enter_context(listen(self._bind, self.port))
             self.port = port.getsockname()[1]
             ready: Future[Callable[[], object]] = Future()
@@ -119,7 +119,7 @@ class Host:
             return {}
         return {name: time.monotonic() - heard for name, heard in list(self._handlers.feeds.heard.values())}
 
-    def _run(self, port: socket.socket, identity: Identity, ready: Future[Callable[[], object]]) -> None:
+    def _run(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
         try:
             asyncio.run(self._serve(port, identity, ready))
         except Exception as error:
@@ -127,7 +127,7 @@ class Host:
                 raise
             ready.set_exception(error)
 
-    async def _serve(self, port: socket.socket, identity: Identity, ready: Future[Callable[[], object]]) -> None:
+    async def _serve(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
         objects = Objects(self.folder)
         listener = Listener(port, identity.context, identity.secret, self._congestion)
         self._handlers = handlers = Handlers(listener, objects, self._name)

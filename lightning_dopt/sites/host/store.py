@@ -16,8 +16,8 @@ from . import wire
 from .dialer import proxy_for
 from .index import Index
 from .invitation import Invitation
-from .link import Link
-from .transfers import Transfers
+from .link import ClientLink
+from .transfers import ObjectTransfers
 
 
 class HostStore(Store):
@@ -41,8 +41,8 @@ class HostStore(Store):
             raise RefusalError(f"the machine's name {name!r} must have 1 to 80 letters, digits, '.', '_' and '-'")
         self.url = invitation.url
         self._settings = invitation, proxy_for(invitation), name, congestion
-        self._link: Link | None = None
-        self._transfers: Transfers
+        self._link: ClientLink | None = None
+        self._transfers: ObjectTransfers
         self._seen: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
         """How many objects had appeared when each task began its present look at the store."""
 
@@ -122,10 +122,10 @@ class HostStore(Store):
         if link is not None and not link.is_closed:
             await link.close()
 
-    def _linked(self) -> Link:
+    def _linked(self) -> ClientLink:
         if self._link is None or self._link.is_closed or self._link.loop is not asyncio.get_running_loop():
-            self._link = Link(*self._settings)
-            self._transfers = Transfers(self._link)
+            self._link = ClientLink(*self._settings)
+            self._transfers = ObjectTransfers(self._link)
         return self._link
 
     async def _index(self) -> Index | None:
@@ -148,7 +148,7 @@ class HostStore(Store):
             await self._index()
         return await self._transfers.upload(path, key, bytes(data))
 
-    def _require_run(self, link: Link) -> None:
+    def _require_run(self, link: ClientLink) -> None:
         if self.witness is not None and self.witness not in link.mirror.index.entries:
             raise as_refusal(
                 OSError(f"{self.url}: the host no longer has {self.witness}; start it with the folder of this run")

@@ -9,7 +9,7 @@ from asyncio.sslproto import SSLProtocol
 from typing_extensions import override
 
 from . import wire
-from .gate import Gate
+from .gate import CredentialGate
 
 
 class Tls(SSLProtocol):
@@ -17,7 +17,7 @@ class Tls(SSLProtocol):
 
     max_size = wire.BUFFER
 
-    def __init__(self, gate: Gate, context: ssl.SSLContext) -> None:
+    def __init__(self, gate: CredentialGate, context: ssl.SSLContext) -> None:
         super().__init__(asyncio.get_running_loop(), gate, context, waiter=None, server_side=True)  # type: ignore[arg-type]
         self._gate = gate
 

@@ -18,7 +18,7 @@ from ..stores import RefusedError
 from . import wire
 from .index import Change
 from .lanes import MOST, Lanes
-from .link import Link
+from .link import ClientLink
 from .ranges import Ranges
 
 T = TypeVar("T")
@@ -52,10 +52,10 @@ class _Download:
         return self.absent or self.replaced or (self.tag is not None and self.arrived.count == self.length)
 
 
-class Transfers:
+class ObjectTransfers:
     """Moves the contents of objects over a link."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: ClientLink) -> None:
         self._link = link
         self._up = Lanes()
         self._down = Lanes()

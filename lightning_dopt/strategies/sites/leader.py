@@ -31,7 +31,7 @@ class StoppedError(Exception):
 
 
 class Leader:
-    """Runs coroutines on rank 0, with the other ranks at hand for collectives. It is the ``Weights`` of a site.
+    """Runs coroutines on rank 0, with the other ranks at hand for collectives. It is the ``SiteWeights`` of a site.
 
     While rank 0 waits for the store it tells the others so every second, and no collective runs into its timeout.
 

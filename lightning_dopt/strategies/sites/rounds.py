@@ -24,7 +24,7 @@ from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt.sites import joining
-from lightning_dopt.sites.joining import Entry
+from lightning_dopt.sites.joining import RunEntry
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import Options
 from lightning_dopt.sites.site import Site
@@ -43,7 +43,7 @@ from lightning_dopt.strategies.sites.reporter import Reporter, devices_in_words
 from lightning_dopt.strategies.sites.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.sites.tensors import SiteTensors, is_sharded
 from lightning_dopt.strategies.sites.validation import ValidationChoice
-from lightning_dopt.strategies.sites.writes import Writes
+from lightning_dopt.strategies.sites.writes import SiteWrites
 from lightning_dopt_command import readings
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ class SiteRounds:
         run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
     """
 
-    entry: Entry | None = None
+    entry: RunEntry | None = None
     """This site's entry into the run; on rank 0 only."""
     site: Site
     """The protocol of this site; on rank 0 only."""
@@ -87,7 +87,7 @@ class SiteRounds:
     """On rank 0 only, once the site has joined with something to train."""
     loaders: SiteLoaders
     tensors: SiteTensors
-    writes: Writes
+    writes: SiteWrites
     masks: MaskedGradients | None = None
     """Finds the parameters that an isotropic change must spare."""
 
@@ -190,7 +190,7 @@ class SiteRounds:
         loop = self.loop
         tensors = self.tensors
         present = tensors.present()
-        self.writes = Writes(present[name] for name in tensors.parameters)
+        self.writes = SiteWrites(present[name] for name in tensors.parameters)
         if any(sync.isotropic for sync in self.plan) and not any(map(is_sharded, present.values())):
             self.masks = MaskedGradients(self.plan, {name: present[name] for name in tensors.parameters}, 1)
         layout.sparse_changes = mostly_16_bits([present[name] for name in tensors.parameters])

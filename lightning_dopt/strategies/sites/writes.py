@@ -6,7 +6,7 @@ from lightning_dopt.engine import writes
 from lightning_dopt.engine.lines import Sample
 
 
-class Writes(writes.Writes):
+class SiteWrites(writes.Writes):
     """The writes on one rank of a site. Only :meth:`found` waits for the device."""
 
     _marked: Sample | None = None

@@ -17,7 +17,7 @@ import pytest
 from lightning_dopt import sites as runtime
 from lightning_dopt.sites.host import index, journal, objects, wire
 from lightning_dopt.sites.host.invitation import VARIABLE
-from lightning_dopt.sites.host.link import Link
+from lightning_dopt.sites.host.link import ClientLink
 from lightning_dopt.sites.host.server import Host
 from lightning_dopt.sites.host.store import HostStore
 from lightning_dopt.sites.stores import FolderStore, RefusedError, open_store
@@ -30,13 +30,13 @@ pytestmark = pytest.mark.usefixtures("patient")
 @pytest.fixture
 def requests(monkeypatch):
     """The paths of all requests of clients."""
-    paths, request = [], Link.request
+    paths, request = [], ClientLink.request
 
     def counted(self, method, path, *arguments, **options):
         paths.append(path)
         return request(self, method, path, *arguments, **options)
 
-    monkeypatch.setattr(Link, "request", counted)
+    monkeypatch.setattr(ClientLink, "request", counted)
     return paths
 
 
