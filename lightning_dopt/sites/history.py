@@ -185,12 +185,9 @@ class History:
                     passes = 0
                 nearest = min(nearest, len(behind))
                 if passes >= PASSES:
-                    raise as_refusal(
-                        TimeoutError(
-                            f"{self.client.store.url}: this site cannot catch up, it stays {len(behind)} rounds behind; it needs a "
-                            "faster link, or a run with longer rounds or smaller messages"
-                        )
-                    )
+                    problem = f"this machine cannot catch up, it stays {len(behind)} rounds behind"
+                    advice = "it needs a faster link, or a run with longer rounds or smaller messages"
+                    raise as_refusal(TimeoutError(f"{self.client.store.url}: {problem}; {advice}"))
             await self._replay(record, [step for step in behind if step > record.step])
 
     async def _replay(self, first: Record, later: Sequence[int]) -> None:

@@ -124,10 +124,10 @@ async def enter(
         ValueError: the run has another secret, plan or option, or the store cannot hold one.
     """
     store.witness = None
-    client = Client(store, min(options.timeout, FIRST_CONTACT), lambda line: warn(f"site {options.name}: {line}"))
+    client = Client(store, min(options.timeout, FIRST_CONTACT), lambda line: warn(f"machine {options.name}: {line}"))
     entry = RunEntry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
-    client.say = lambda line: say(f"site {options.name}: {line}")
+    client.say = lambda line: say(f"machine {options.name}: {line}")
     if options.folder is not None:
         # The launcher has checked the address, and the host may be away for any time.
         client.gives_up = False
@@ -229,7 +229,7 @@ def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) 
 
 
 def _compare_frozen(url: str, run: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-    advice = "which sites do not exchange; load the same ones, or use the same seed"
+    advice = "which machines do not exchange; load the same ones, or use the same seed"
     # Runs of earlier releases have one hash for all frozen weights.
     if "digests" not in run:
         if run["frozen"] != own["frozen"]:
@@ -247,11 +247,13 @@ def _compare_facts(client: Client, run: Mapping[str, Any], own: Mapping[str, Any
         if name in run and run[name] != own[name]:
             theirs, mine = _excerpts(json.dumps(run[name], sort_keys=True), json.dumps(own[name], sort_keys=True))
             raise RefusalError(
-                f"{client.store.url}: all sites must agree in {name!r}, which is {theirs} in the run and {mine} here; take the "
+                f"{client.store.url}: all machines must agree in {name!r}, which is {theirs} in the run and {mine} here; take the "
                 "run's, or another address"
             )
     if names := sorted(run.keys() ^ own.keys()):
-        client.warn(f"{', '.join(names)} cannot be compared: either the run or this site lacks them in shared_facts()")
+        client.warn(
+            f"{', '.join(names)} cannot be compared: either the run or this machine lacks them in shared_facts()"
+        )
 
 
 def _excerpts(*texts: str) -> list[str]:
@@ -286,8 +288,8 @@ async def _probe(client: Client, token: str) -> None:
     await client.delete([key])
     if not works:
         raise RefusalError(
-            f"{client.store.url} cannot create an object only if it is absent, so sites cannot agree on rounds; let one decide: "
-            f"{OWNER}(closer=NAME) at all sites"
+            f"{client.store.url} cannot create an object only if it is absent, so machines cannot agree on rounds; let one decide: "
+            f"{OWNER}(closer=NAME) at all machines"
         )
 
 

@@ -35,7 +35,7 @@ def check_plan(plan: Plan) -> None:
     check_elastic(plan, OWNER, robust=True, back_to_back=True)
     if plan.state_dtype != "float32":
         raise RefusalError(
-            f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: sites keep this state on the host; use 'float32'"
+            f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: machines keep this state on the host; use 'float32'"
         )
     for sync in plan:
         compressor, _ = as_compressor(sync.codec)
@@ -43,8 +43,8 @@ def check_plan(plan: Plan) -> None:
         parts = compressor.parts([(1024, 1024), (1024,)])
         if any(codec.sums_per_message > 1 for codec, _ in parts):
             raise RefusalError(
-                f"{OWNER}(plan=...): Sync(codec={sync.codec!r}) needs several sums over all sites for one message, which a store "
-                "cannot form; use Int8(), Int4() or TopK(...)"
+                f"{OWNER}(plan=...): Sync(codec={sync.codec!r}) needs several sums over all machines for one message, "
+                "which a store cannot form; use Int8(), Int4() or TopK(...)"
             )
         if sync.apply.order != "atc":
             raise RefusalError(f"{OWNER}(plan=...): Sync(apply={sync.apply!r}): rounds follow a step; use order='atc'")

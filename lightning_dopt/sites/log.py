@@ -59,7 +59,7 @@ class ForkError(RuntimeError):
 
     def __init__(self, url: str, step: int) -> None:
         super().__init__(
-            f"{url} has two histories at step {step}: it let two sites create one object, or the run was replaced; "
+            f"{url} has two histories at step {step}: it let two machines create one object, or the run was replaced; "
             "start a new run, with closer=NAME on such a store"
         )
 
@@ -210,6 +210,11 @@ DAMAGED, NOT_FINITE, OUTSIZED = "damaged", "not finite", "outsized"
 OTHER_HISTORY, SAME_NAME = "built on another history", "second offer of its name"
 WRITTEN_ALONE = "its weights were overwritten, and those of most sites were not"
 REPLACED = "most sites have overwritten their weights"
+
+
+def problem_in_words(problem: str) -> str:
+    """Return a stored problem as messages say it."""
+    return problem.replace("sites", "machines")
 
 
 @dataclass(frozen=True)

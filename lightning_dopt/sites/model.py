@@ -106,7 +106,7 @@ async def model_in(
     content = await client.read_whole(MODEL)
     constants = await snapshots.read_constants(client)
     if content is None or constants is None:
-        raise RefusalError(f"{url}: no site has stored the model yet; let one start")
+        raise RefusalError(f"{url}: no machine has stored the model yet; let one start")
     model = json.loads(content)
     lookup = _lookup(constants.get("models", []), start)
     layout = _layout(run, model)

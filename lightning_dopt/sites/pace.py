@@ -227,7 +227,7 @@ class Pace:
             self._slow_rounds = 0
         if self._slow_rounds < ADVICE_ROUNDS:
             return
-        slower = f"its steps take {ratio:.1f} times as long as those of the fastest site"
+        slower = f"its steps take {ratio:.1f} times as long as those of the fastest machine"
         batch = f"give it 1/{round(ratio)} of its batch size"
         if ratio > fitting.SLOWEST:
             self.client.warn(f"{slower}, so no round waits for it, and it adds nothing; {batch}")

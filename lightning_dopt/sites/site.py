@@ -343,7 +343,7 @@ class Site:
         """Note that the user's code has overwritten the weights. The next round of each fragment offers them as they are."""
         if self._flushed is not None:
             self.client.warn(
-                "weights that were written after the last round stay at this site; `dopt export` lacks them"
+                "weights that were written after the last round stay at this machine; `dopt export` lacks them"
             )
             return
         for work in self._live.work.values():

@@ -68,7 +68,7 @@ class Standing:
         self.not_finite += 1
         if self.not_finite >= MISSES:
             raise FloatingPointError(
-                f"site {name}, step {step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
+                f"machine {name}, step {step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
                 "the run; check its data, precision and learning rate"
             )
 
@@ -84,9 +84,9 @@ class Standing:
             return
         for offer in record.offers:
             own = offer.site == first.site
-            change = "its change" if own else f"the change of site {offer.name}"
+            change = "its change" if own else f"the change of machine {offer.name}"
             if offer.problem:
-                self.warn(f"step {offer.step}: {change} is left out: {offer.problem}")
+                self.warn(f"step {offer.step}: {change} is left out: {log.problem_in_words(offer.problem)}")
             elif offer.site in result.left_out:
                 self.warn(f"step {offer.step}: a part of {change} is left out: {result.left_out[offer.site]}")
             if own and offer.step in self._open:
@@ -98,7 +98,7 @@ class Standing:
             self._close(step, counted=False, late=True)
         if self._twins >= 2:
             raise RefusalError(
-                f"{OWNER}(name={first.name!r}): another running site has this name, and so the same data; give each its own name"
+                f"{OWNER}(name={first.name!r}): another running machine has this name, and so the same data; give each its own name"
             )
 
     def _close(self, step: int, counted: bool, late: bool) -> None:
@@ -168,6 +168,6 @@ class Company:
         if len(names) > 5:
             listed += f" and {len(names) - 5} more"
         if len(names) == 1:
-            self.say(f"step {record.reached}: site {listed} has {what}")
+            self.say(f"step {record.reached}: machine {listed} has {what}")
         else:
-            self.say(f"step {record.reached}: sites {listed} have {what}")
+            self.say(f"step {record.reached}: machines {listed} have {what}")

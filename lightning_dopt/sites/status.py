@@ -16,7 +16,7 @@ from lightning_dopt_command import RefusalError
 
 from . import stopping
 from .client import Client, DamagedError, each
-from .log import FOUNDER, MODEL, NAME, SECRET, STOP, Offer, Record, open_run, read_record, steps_in
+from .log import FOUNDER, MODEL, NAME, SECRET, STOP, Offer, Record, open_run, problem_in_words, read_record, steps_in
 from .places import locate
 
 TIMEOUT = 20.0
@@ -92,7 +92,7 @@ async def connect(url: str, options: Mapping[str, Any] | None = None) -> tuple[C
 async def stop(client: Client) -> str:
     """Ask the sites to end after the round that is open."""
     await stopping.request(client)
-    return f"{client.store.url}: all sites end after the next round; `dopt stop --undo` lets the run continue"
+    return f"{client.store.url}: all machines end after the next round; `dopt stop --undo` lets the run continue"
 
 
 async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> str:
@@ -100,7 +100,7 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
     content = await client.read_whole(MODEL)
     steps = steps_in(await client.names("rounds"))
     if content is None or not steps:
-        return f"{client.store.url}: no site has begun to train"
+        return f"{client.store.url}: no machine has begun to train"
     model = json.loads(content)
     found = {}
 
@@ -118,7 +118,8 @@ async def status(client: Client, run: Mapping[str, Any], rounds: int = 200) -> s
         lines.append(f"counts are of the last {len(records) - 1} rounds")
     left_out = [offer for record in records for offer in record.offers if offer.problem]
     for offer in left_out[-10:]:
-        lines.append(f"step {min(offer.step, head.reached)}: {offer.name} was left out: {offer.problem}")
+        problem = problem_in_words(offer.problem)
+        lines.append(f"step {min(offer.step, head.reached)}: {offer.name} was left out: {problem}")
     lines += [_return(record.on_time[record.returned]) for record in records if record.returned][-10:]
     if host:  # the traffic of the store is not that of the links, which the readings have
         return "\n".join(lines)
@@ -153,11 +154,11 @@ def _fragments(model: Mapping[str, Any]) -> int:
 def _model(model: Mapping[str, Any], head: Record) -> str:
     values = sum(numel for numel, _, _ in model["pieces"])
     if head.setting is None:
-        return f"{values:,} values; a site sends {_bytes(_message(model))} every {model['period']} steps"
+        return f"{values:,} values; a machine sends {_bytes(_message(model))} every {model['period']} steps"
     signs = head.setting.bits == 1
     period = head.setting.turn * len(head.setting.earlier)
     bits = "1 bit" if signs else f"{head.setting.bits} bits"
-    sends = f"a site sends {_bytes(_message(model, signs))} every {period} steps"
+    sends = f"a machine sends {_bytes(_message(model, signs))} every {period} steps"
     return f"{values:,} values; {sends}, in {bits}, as fits the link"
 
 
@@ -221,7 +222,7 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _RoundSlots)
 
 
 def _table(sites: Sequence[_SiteCounts], fragments: int, host: str) -> list[str]:
-    rows = [("site", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
+    rows = [("machine", "counted", "late", "missed", "samples", "dropped", "Mbit/s up", "s/step", "loss", "last seen")]
     for site in sites:
         last = site.last
         samples = max(site.samples.values(), default=0) + site.samples_alone
@@ -258,9 +259,9 @@ def _traffic(model: Mapping[str, Any], records: Sequence[Record]) -> str:
         return ""
     is_idle = time.time() - head.time > max(IDLE_SECONDS, IDLE_ROUNDS * seconds / (len(records) - 1))
     if head.last or head.stopped or is_idle:
-        return f"in these rounds all sites uploaded {_bytes(up)} and downloaded {_bytes(down)}, without snapshots"
+        return f"in these rounds all machines uploaded {_bytes(up)} and downloaded {_bytes(down)}, without snapshots"
     day = 86400 / seconds
-    return f"at this pace all sites upload {_bytes(up * day)} and download {_bytes(down * day)} a day"
+    return f"at this pace all machines upload {_bytes(up * day)} and download {_bytes(down * day)} a day"
 
 
 def _bytes(count: float) -> str:

@@ -38,4 +38,4 @@ async def undo(client: Client) -> str:
         raise as_refusal(OSError(f"{client.store.url}: {STOP}/ cannot be deleted; check the rights of these keys"))
     if not names:
         return f"{client.store.url}: the run is not stopped"
-    return f"{client.store.url}: the run continues when its sites start"
+    return f"{client.store.url}: the run continues when its machines start"

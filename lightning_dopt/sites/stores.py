@@ -199,7 +199,7 @@ class FolderStore(Store):
         except FileExistsError as error:
             if os.path.isfile(error.filename) or os.path.islink(error.filename):
                 raise
-            raise as_refusal(OSError(f"another site has just removed {error.filename}")) from error
+            raise as_refusal(OSError(f"another machine has just removed {error.filename}")) from error
 
     def _link(self, aside: Path, path: Path) -> bool:
         try:

@@ -255,9 +255,9 @@ def test_min_sites_does_not_wait_for_a_site_that_has_ended_and_sites_say_who_com
     first, later = run_virtually(story())
     assert first < 35
     assert 30 < later - first - 16 < 45  # the other might have started again too
-    assert [line for line in run.said if line.startswith("site 0")] == [
-        "site 0: step 4: site 1 has joined",
-        "site 0: step 8: site 1 has ended",
+    assert [line for line in run.said if line.startswith("machine 0")] == [
+        "machine 0: step 4: machine 1 has joined",
+        "machine 0: step 8: machine 1 has ended",
     ]
     run = Run(DILOCO, 24)
 
@@ -265,7 +265,7 @@ def test_min_sites_does_not_wait_for_a_site_that_has_ended_and_sites_say_who_com
         await asyncio.gather(run.site("a"), until_killed(run.site("b"), asyncio.sleep(8)))
 
     run_virtually(death())
-    assert run.said[-1] == "site a: step 12: site b has left"
+    assert run.said[-1] == "machine a: step 12: machine b has left"
 
 
 def test_a_slow_first_snapshot_shows_progress_and_no_other_site_uploads_one(monkeypatch):
@@ -284,4 +284,4 @@ def test_a_slow_first_snapshot_shows_progress_and_no_other_site_uploads_one(monk
     run_virtually(story())
     assert len(run.bucket.keys(f"snapshots/{0:010}")) == 1
     assert not any(key.startswith(f"parts/{0:010}/1-") for key in run.bucket.objects)
-    assert any(line.startswith("site a: uploads snapshots/") and "min left" in line for line in run.said)
+    assert any(line.startswith("machine a: uploads snapshots/") and "min left" in line for line in run.said)

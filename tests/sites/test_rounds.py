@@ -231,7 +231,7 @@ def test_a_site_that_is_never_counted_is_told():
     _, slow = run_virtually(run.together(2, store=[None, slow_uploads(run.bucket, 25.0)]))
     assert slow.standing.counted == 0
     assert slow.standing.dropped > 100
-    assert any("site 1: none of its last 3 changes was counted" in line for line in run.warnings)
+    assert any("machine 1: none of its last 3 changes was counted" in line for line in run.warnings)
 
 
 def seconds_with(other, **options):
@@ -296,7 +296,7 @@ def test_min_sites_holds_a_round_open_and_says_so():
 
     run_virtually(story())
     assert [len(record["counted"]) for record in run.records] == [0, 2, 2]
-    assert "site a: has waited" in run.warnings[0]
+    assert "machine a: has waited" in run.warnings[0]
     assert "min_sites=2" in run.warnings[0]
 
 
@@ -345,7 +345,7 @@ def test_two_running_sites_with_one_name_are_refused():
     async def story():
         await asyncio.gather(run.site("a"), run.site("a"))
 
-    with pytest.raises(ValueError, match="another running site has this name"):
+    with pytest.raises(ValueError, match="another running machine has this name"):
         run_virtually(story())
 
 
@@ -430,7 +430,7 @@ def test_weights_that_one_site_of_three_writes_are_left_out_and_it_is_told():
     run = Run(PLANS["slow_link"], 20)
     writing(run, (None, None, 9))
     assert flat(run_virtually(run.together(3))[2]).abs().max() < 3
-    assert "site 2: step 10: its written weights were not counted; it continues from the run's model" in run.warnings
+    assert "machine 2: step 10: its written weights were not counted; it continues from the run's model" in run.warnings
 
 
 # ---------------------------------------------------------------------- bad contributions
@@ -500,7 +500,9 @@ def test_one_bad_site_of_eight_is_left_out_and_named(name, averaging):
     sites = run_virtually(story())
     assert sites[0].head.means == (averaging == "pieces")
     torch.testing.assert_close(sites[0].anchors(), simulated(DILOCO, 7, 8), rtol=0, atol=1e-6)
-    assert any(line.startswith("site 0:") and line.endswith(f"site 7 is left out: {problem}") for line in run.warnings)
+    assert any(
+        line.startswith("machine 0:") and line.endswith(f"machine 7 is left out: {problem}") for line in run.warnings
+    )
 
 
 def test_a_closer_does_not_name_its_own_pieces_if_they_were_cut_short():
@@ -527,7 +529,7 @@ def test_a_site_with_weights_that_are_not_finite_continues_from_the_anchors():
     sites = run_virtually(run.together(2, train=[descend, not_finite_once]))
     assert [len(record["counted"]) for record in run.records] == [0, 2, 1, 2, 2]
     assert flat(sites[1]).isfinite().all()
-    assert "site 1: step 8: its change is left out: not finite" in run.warnings
+    assert "machine 1: step 8: its change is left out: not finite" in run.warnings
     with pytest.raises(FloatingPointError, match="not finite in 3 rounds"):
         run_virtually(Run(DILOCO, 40).site("a", train=lambda _, tensors, step: tensors["h.0.b"].fill_(torch.inf)))
 

@@ -196,7 +196,9 @@ def test_a_joiner_takes_the_model_the_step_and_the_schedule_of_the_run(tmp_path)
     assert seen[0][1] == pytest.approx(0.1 * 0.9**6)
     assert torch.equal(seen[0][2], flat(first))
     assert made.callback_metrics["comm/skipped_steps"] == 6
-    with pytest.raises(ValueError, match=r"has ended at step 10, so site a has nothing to train; take another address"):
+    with pytest.raises(
+        ValueError, match=r"has ended at step 10, so machine a has nothing to train; take another address"
+    ):
         alone(tmp_path, Joins(seed=9), SLOW_LINK, max_steps=10)
     assert len(seen) == 4
     made.save_checkpoint(tmp_path / "end.ckpt")

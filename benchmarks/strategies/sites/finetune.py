@@ -149,7 +149,8 @@ def measure(text: Path) -> dict[str, Any]:
         main(["export", URL, str(folder / "sites")])
         for site in ("first", "killed", "late"):
             print(
-                *(line for line in (folder / site / "log").read_text().splitlines() if f"site {site}" in line), sep="\n"
+                *(line for line in (folder / site / "log").read_text().splitlines() if f"machine {site}" in line),
+                sep="\n",
             )
         counted = [offer for record in asyncio.run(_records()) for offer in record.counted]
         # Each sample counts in both fragments; 1 is the weight of a last mean without steps.

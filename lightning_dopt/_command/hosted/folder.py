@@ -97,11 +97,8 @@ class Folder:
                 return
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise as_refusal(
-                        OSError(
-                            f"--dir {self.typed} is in use by another `dopt host` or `dopt join`: end that one, or take another --dir"
-                        )
-                    ) from None
+                    problem = f"--dir {self.typed} is in use by another `dopt host` or `dopt join`"
+                    raise as_refusal(OSError(f"{problem}: end that one, or take another --dir")) from None
             time.sleep(0.05)
 
     def _earlier_name(self) -> str | None:

@@ -53,10 +53,10 @@ def _parser(name: str) -> _RefusingParser:
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
         instead = parser.add_mutually_exclusive_group()
         instead.add_argument("--json", action="store_true", help="print the facts of `dopt watch` as JSON")
-        instead.add_argument("--plan", action="store_true", help="print the plan that all sites follow instead")
+        instead.add_argument("--plan", action="store_true", help="print the plan that all machines follow instead")
     else:
         parser.add_argument("url", metavar="RUN", help=status.RUN_HELP)
-        parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its sites start")
+        parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its machines start")
     parser.add_argument("--store_options", help=credentials.OPTIONS_HELP)
     return parser
 

@@ -121,7 +121,7 @@ class SiteLoaders:
             raise self._cannot_share(f"the sampler {type(sampler).__name__}")
         if not len(indices):
             raise RefusalError(
-                f"{OWNER}(shares={self.shares}): {size} samples leave none for a rank of this site; take fewer shares"
+                f"{OWNER}(shares={self.shares}): {size} samples leave none for a rank of this machine; take fewer shares"
             )
         return PartitionSampler(indices, sampler.seed, sampler.shuffle, length)
 
@@ -138,6 +138,6 @@ class SiteLoaders:
         draws = isinstance(sampler, RandomSampler) and sampler.generator is None  # sites have global seeds of their own
         if self.number and not draws:
             rank_zero_warn(
-                f"{OWNER} cannot shuffle this training loader: sites with the same data read the same batches, unless you "
+                f"{OWNER} cannot shuffle this training loader: machines with the same data read the same batches, unless you "
                 "choose them by trainer.strategy.site_number"
             )

@@ -86,7 +86,7 @@ class SiteStart:
             self._refuse_ended(site)
         elif site.stopped or await stopping.is_requested(site.client):
             undo = f"dopt stop {site.client.store.url} --undo"
-            rank_zero_warn(f"site {site.options.name}: the run was asked to stop; `{undo}` lets it continue")
+            rank_zero_warn(f"machine {site.options.name}: the run was asked to stop; `{undo}` lets it continue")
         self._warn_of_differences(site, model)
         hosted.tell_joined()
         _say_joined(site)
@@ -128,7 +128,7 @@ class SiteStart:
             state = "has ended at"
         else:
             state = "is already at"
-        line = f"{url}: the run {state} step {site.head.reached}, so site {site.options.name} has nothing to train"
+        line = f"{url}: the run {state} step {site.head.reached}, so machine {site.options.name} has nothing to train"
         # Records round their time to 0.1 s.
         if site.head.time - 0.1 > self._started_at:
             rank_zero_warn(f"{line}, and returns the run's model")
@@ -142,30 +142,30 @@ class SiteStart:
         name = site.options.name
         if model["end"] != site.last_step and not site.ended:
             rank_zero_warn(
-                f"site {name} ends at step {site.last_step}, the run's first site at step {model['end']}, so their "
+                f"machine {name} ends at step {site.last_step}, the run's first machine at step {model['end']}, so their "
                 "schedules may differ; give all the same max_steps"
             )
         if model.get("rates", self.rates) != self.rates:
             rank_zero_warn(
-                f"site {name} has the learning rates {self.rates}, the run's first site {model['rates']}; their changes "
+                f"machine {name} has the learning rates {self.rates}, the run's first machine {model['rates']}; their changes "
                 "are averaged all the same"
             )
         seed = self._description["data_seed"]
         if site.options.folder is not None and model.get("data_seed", seed) != seed:
             rank_zero_warn(
-                f"site {name} has another seed than the run's first site, so machines with the same data repeat "
+                f"machine {name} has another seed than the run's first machine, so machines with the same data repeat "
                 "samples of each other; give seed_everything the same number on all"
             )
         if site.created and self._resumes:
             url = site.client.store.url
             rank_zero_warn(
-                f"site {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
+                f"machine {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
             )
 
 
 def _say_joined(site: Site) -> None:
     action = "starts the run" if site.created else f"joins at step {site.step}"
-    line = f"site {site.options.name}, number {site.member.number}, {action}: {site.client.store.url}"
+    line = f"machine {site.options.name}, number {site.member.number}, {action}: {site.client.store.url}"
     if site.stopped:
         line += "; the run was stopped"
     elif site.ended:

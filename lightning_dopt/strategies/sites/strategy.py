@@ -159,7 +159,7 @@ class AtSite(BaseStrategy):
         for callback in trainer.callbacks:
             if {kind.__name__ for kind in type(callback).__mro__} & {"LearningRateFinder", "BatchSizeFinder"}:
                 raise RefusalError(
-                    f"{type(callback).__name__}: its trials would train the run of all sites; tune with strategy='auto'"
+                    f"{type(callback).__name__}: its trials would train the run of all machines; tune with strategy='auto'"
                 )
         loop = TrainerLoop(trainer)
         leader = Leader(self.timeout, self._is_signaled)
@@ -213,7 +213,7 @@ class AtSite(BaseStrategy):
         """Run a part of the protocol on rank 0, while the other ranks assist. Collective."""
         assert self._rounds is not None
         try:
-            with self._name_failed_rank("round between sites"):
+            with self._name_failed_rank("round between machines"):
                 return self._rounds.leader.run(make)
         except StoppedError:
             assert self._signal is not None

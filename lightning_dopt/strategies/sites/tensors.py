@@ -109,7 +109,7 @@ class SiteTensors:
         for name in sorted({*now, *before}):
             if now.get(name) != before.get(name):
                 raise RefusalError(
-                    f"{OWNER}: {name!r} was frozen, unfrozen, replaced or resized during training, but all sites of a run share "
+                    f"{OWNER}: {name!r} was frozen, unfrozen, replaced or resized during training, but all machines of a run share "
                     "one set of tensors; start a new run for each phase, or hold layers still with a learning rate of 0"
                 )
 
