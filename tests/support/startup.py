@@ -62,7 +62,7 @@ def _record_if_profiled() -> None:
     """Optimizers and data loaders label each step for the profiler, which takes as long as a small step of SGD."""
     label = torch.autograd.profiler.record_function
     enter, leave = label.__enter__, label.__exit__
-    label.__enter__ = lambda self: enter(self) if torch.autograd._profiler_enabled() else self
+    label.__enter__ = lambda self: enter(self) if torch.autograd.profiler._is_profiler_enabled else self
     label.__exit__ = lambda self, *error: leave(self, *error) if self.record is not None else None
 
 
