@@ -25,7 +25,8 @@ def as_refusal(error: Error) -> Error:
     if isinstance(error, Refusal):
         return error
     arguments = error.__reduce__()[1]  # unlike `args`, these include the file name of an OSError
-    return cast(Error, _refusal_class(type(error))(*arguments))
+    builtin: type = type(error)
+    return cast(Error, _refusal_class(builtin)(*arguments))
 
 
 def is_for_user(error: Exception) -> bool:

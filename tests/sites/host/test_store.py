@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from lightning_dopt import sites as runtime
+from lightning_dopt.errors import as_refusal
 from lightning_dopt.sites.host import index, journal, objects, wire
 from lightning_dopt.sites.host.invitation import VARIABLE
 from lightning_dopt.sites.host.link import ClientLink
@@ -211,7 +212,7 @@ def test_each_failure_has_its_own_line_without_the_secret(invitation):
         "wrong certificate",
     )
     kind, line = asyncio.run(failure(dataclasses.replace(invitation, port=free_port())))
-    assert kind is OSError
+    assert kind is type(as_refusal(OSError()))
     assert line.startswith("the host is unreachable (connection refused); check")
 
 
