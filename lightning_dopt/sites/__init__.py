@@ -6,7 +6,7 @@ Terms
 * A **site** is one job: ranks with fast links between them, which act as one replica. Messages for users call it a machine.
 * The **anchors** are the shared model. Each site has a copy of them, and trains its **live** weights away from it.
 * A **fragment** is a part of the model that is sent in one round. It is stored in **pieces**.
-  A **period** is the number of steps in which all fragments are sent once.
+  A **period** is the number of steps in which all fragments are sent once, and an **interval** that between two rounds.
 * An **offer** is a small object in which a site announces its change, with its samples and the record that it started from.
 * The **record** of a round lists the offers that count, and their weights. The site that writes it is the **closer**.
   The last record that a site has applied is its **head**.

@@ -59,7 +59,7 @@ class Alone:
 
     def keep_interval(self, steps: int) -> None:
         """Keep the run's steps between two rounds as far as the device needs them. No link asks for more now."""
-        self._setting = replace(self._setting, turn=min(steps, LONGEST_FOR_DEVICE))
+        self._setting = replace(self._setting, interval=min(steps, LONGEST_FOR_DEVICE))
         self.round = self._next_round()
 
     async def outer_step(self, fragment: FlatFragment, live: Tensor, step: int, written: bool) -> bool:

@@ -40,7 +40,7 @@ def following(setting: Setting, slots: Sequence[int]) -> Setting:
         distance = slot + FRAGMENTS - setting.slot
     earlier = list(setting.earlier)
     earlier[setting.slot] = setting.step
-    return replace(setting, step=setting.step + distance * setting.turn, slot=slot, earlier=earlier)
+    return replace(setting, step=setting.step + distance * setting.interval, slot=slot, earlier=earlier)
 
 
 def is_too_slow(step_seconds: float, fastest: float) -> bool:
@@ -82,7 +82,7 @@ def choose(
     return replace(
         chosen,
         step=step,
-        turn=rung.turn,
+        interval=rung.turn,
         overlap=rung.overlap,
         bits=rung.bits,
         ladder=ladder.state_dict(),

@@ -200,7 +200,7 @@ class Layout:
             step=setting.step,
             fragments=[fragment for fragment in self.fragments if fragment.slot == setting.slot],
             delay=setting.overlap,
-            period=FRAGMENTS * setting.turn,
+            period=FRAGMENTS * setting.interval,
             earlier=setting.earlier[setting.slot],
             following=following.step,
             following_earlier=following.earlier[following.slot],

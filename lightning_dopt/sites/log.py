@@ -224,8 +224,8 @@ class Setting:
     step: int
     slot: int
     """Which quarter of the model is sent."""
-    turn: int
-    """Steps from one quarter to the next."""
+    interval: int
+    """Steps from one quarter to the next. It is stored as ``turn``."""
     overlap: int
     """Steps from the send to the apply."""
     bits: int
@@ -235,6 +235,19 @@ class Setting:
     """The state of the :class:`~lightning_dopt.sync.ladder.Ladder`."""
     stretched: int = 0
     """Steps for which a site has been behind the run. Rounds are longer than the ladder's meanwhile."""
+
+    def plain(self) -> dict[str, Any]:
+        """Return the fields under their stored keys."""
+        return _renamed(asdict(self), {"interval": "turn"})
+
+    @classmethod
+    def from_plain(cls, stored: dict[str, Any]) -> Setting:
+        """Invert :meth:`plain`."""
+        return cls(**_renamed(stored, {"turn": "interval"}))
+
+
+def _renamed(values: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
+    return {names.get(name, name): value for name, value in values.items()}
 
 
 @dataclass(frozen=True)
@@ -311,7 +324,7 @@ class Record:
             if f.name in _SINCE_FORMAT_2 and values[f.name] == f.default:
                 del values[f.name]
         if self.setting is not None:
-            values["setting"] = asdict(self.setting)
+            values["setting"] = self.setting.plain()
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
 
 
@@ -325,7 +338,7 @@ def parse_record(content: bytes) -> Record:
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
     given["fingerprint"] = tuple(given["fingerprint"])
     if "setting" in given:
-        given["setting"] = Setting(**given["setting"])
+        given["setting"] = Setting.from_plain(given["setting"])
     return Record(**given, digest=hashlib.sha256(content).hexdigest())
 
 

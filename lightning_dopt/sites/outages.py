@@ -46,7 +46,7 @@ class Outages:
             self.counter.jump_to(head.reached)
         alone = Alone(self.rounds.layout, anchors, Apart(head.reached, head.samples), self.counter.step)
         if head.setting is not None:
-            alone.keep_interval(head.setting.turn)
+            alone.keep_interval(head.setting.interval)
         self.start(alone, self._finish_pending(waited_for, pending))
 
         if was_catching_up:

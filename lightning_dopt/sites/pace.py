@@ -181,9 +181,9 @@ class Pace:
         self._lag -= lag
         left -= lag
         has_closed = self._watch is not None and self._watch.done()
-        own_steps = 1
-        if not has_closed:
-            own_steps = max(1, math.floor(left / self._stride + 1e-9))
+        if has_closed:
+            return lag + max(left - 1, 0)
+        own_steps = max(1, math.floor(left / self._stride + 1e-9))
         # The site takes one step now, and keeps a stride of the run's steps for each of its later ones.
         reserved = math.ceil((own_steps - 1) * self._stride - 1e-9)
         return lag + max(left - 1 - reserved, 0)
@@ -237,7 +237,7 @@ class Pace:
     def falls_behind(self) -> None:
         """Ask for longer rounds, unless they would not help, or would cost the run more than this site adds."""
         head = self.history.head
-        if head.setting is not None and head.setting.turn == TURNS[-1]:
+        if head.setting is not None and head.setting.interval == TURNS[-1]:
             self._missed += 1
         is_hopeless = self._missed > HOPELESS or fitting.is_too_slow(self.step_seconds, head.step_seconds)
         self.heartbeats.is_behind = self.member.layout.fitted and not is_hopeless

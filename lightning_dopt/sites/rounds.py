@@ -248,7 +248,7 @@ class StoreRounds:
         setting = self.history.head.setting
         if setting is None or setting.stretched:
             return
-        rung = Rung(setting.turn, setting.bits)
+        rung = Rung(setting.interval, setting.bits)
         if rung != self._announced_rung and not self.ended:
             self._announced_rung = rung
             self.client.say(f"step {self.counter.step}: {rung}")

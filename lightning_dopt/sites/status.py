@@ -59,7 +59,7 @@ class _RoundSlots:
         for setting in filter(None, (record.setting for record in records)):
             self._slots |= {step: slot for slot, step in enumerate(setting.earlier)}
             self._slots[setting.step] = setting.slot
-            self._periods[setting.step] = setting.turn * len(setting.earlier)
+            self._periods[setting.step] = setting.interval * len(setting.earlier)
 
     def slot(self, step: int) -> int:
         """Return a number that all rounds of the same fragments share."""
@@ -156,7 +156,7 @@ def _model(model: Mapping[str, Any], head: Record) -> str:
     if head.setting is None:
         return f"{values:,} values; a machine sends {_bytes(_message(model))} every {model['period']} steps"
     signs = head.setting.bits == 1
-    period = head.setting.turn * len(head.setting.earlier)
+    period = head.setting.interval * len(head.setting.earlier)
     bits = "1 bit" if signs else f"{head.setting.bits} bits"
     sends = f"a machine sends {_bytes(_message(model, signs))} every {period} steps"
     return f"{values:,} values; {sends}, in {bits}, as fits the link"
