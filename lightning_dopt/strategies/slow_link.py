@@ -21,7 +21,7 @@ from lightning_dopt.strategies.sites import SiteStrategy, hosted
 
 _OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer", "outer_lr", "outer_momentum")
 _ABSENT = None
-"""Not a literal in the calls, which jsonargparse would take for the default, and write into every saved configuration."""
+"""The default of ``options.pop``. With a literal there, jsonargparse would write the option into every saved configuration."""
 
 
 class SlowLinkStrategy(ReplicaStrategy):
@@ -97,7 +97,10 @@ class SlowLinkStrategy(ReplicaStrategy):
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
-        self._within = 1 if within == "auto" else within
+        # "auto" is resolved in set_world_ranks(), when the nodes are known.
+        self._within = 1
+        if within != "auto":
+            self._within = within
         evaluate = options.pop("evaluate", "auto")
         offload = options.pop("offload", "auto")
         super().__init__(plan=self._rounds_within(within=self._within), evaluate=evaluate, offload=offload, **options)
@@ -106,6 +109,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         self._has_chosen_gloo = False
 
     def _plan_within(self, within: int) -> Plan:
+        """Return the present plan for another number of ranks per replica."""
         if within == self._within:
             return self.plan
         return self.plan._with(syncs=self._rounds_within(within=within).syncs)
@@ -116,15 +120,19 @@ class SlowLinkStrategy(ReplicaStrategy):
 
     @property
     def _devices_of_replica(self) -> int:
-        return self.num_processes if self.num_nodes > 1 else 1
+        """The number of ranks per replica that ``within="auto"`` means."""
+        if self.num_nodes > 1:
+            return self.num_processes
+        return 1
 
     @override
     def set_world_ranks(self) -> None:
         """With several nodes, make each a replica, and connect them by gloo."""
-        if self._follows_nodes and self.engine is None:  # after a fit, later checkpoints still name its plan
+        # After a fit the plan must stay, because checkpoints that are saved later still name it.
+        if self._follows_nodes and self.engine is None:
             self._set_within(self._devices_of_replica)
-        is_open = self.process_group_backend is None and self.num_nodes > 1
-        if is_open and machines.crosses_by_gloo(self.plan, self.num_nodes * self.num_processes):
+        may_choose_backend = self.process_group_backend is None and self.num_nodes > 1
+        if may_choose_backend and machines.crosses_by_gloo(self.plan, self.num_nodes * self.num_processes):
             _private.set_backend(self, "gloo")
             self._has_chosen_gloo = True
         super().set_world_ranks()
@@ -139,16 +147,24 @@ class SlowLinkStrategy(ReplicaStrategy):
     @override
     def setup(self, trainer: Any) -> None:
         """Give a resumed run the replicas that it began with."""
-        if self._follows_nodes and trainer.state.fn == TrainerFn.FITTING:
-            stored, begun = self._checkpoints.restored_plan, None
-            if stored is not None:
-                begun = machines.within_as_begun(stored, self._plan_within, self.world_size)
-            self._set_within(begun or self._devices_of_replica)
-            if max(self._within, self._devices_of_replica) > 1:
-                machines.tell_replicas(self._within)
-        elif trainer.state.fn == TrainerFn.FITTING and self._within == 1 < self._devices_of_replica:
-            rank_zero_info(
-                f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
-                "within='auto' makes them one replica, which sends less"
-            )
+        if trainer.state.fn == TrainerFn.FITTING:
+            if self._follows_nodes:
+                self._choose_replicas()
+            elif self._within == 1 and self._devices_of_replica > 1:
+                rank_zero_info(
+                    f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
+                    "within='auto' makes them one replica, which sends less"
+                )
         super().setup(trainer)
+
+    def _choose_replicas(self) -> None:
+        """Take the ranks per replica from the checkpoint of a resumed run, and otherwise from the nodes."""
+        within = None
+        stored = self._checkpoints.restored_plan
+        if stored is not None:
+            within = machines.within_as_begun(stored, self._plan_within, self.world_size)
+        if within is None:
+            within = self._devices_of_replica
+        self._set_within(within)
+        if within > 1 or self._devices_of_replica > 1:
+            machines.tell_replicas(within)

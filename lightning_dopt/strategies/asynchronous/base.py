@@ -175,7 +175,7 @@ class AsyncStrategy(ReplicaStrategy):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
-        """See :meth:`ReplicaStrategy.on_exception`; also stops the exchange."""
+        """Also stop the exchange."""
         super().on_exception(exception)
         if self.exchange is not None:
             self.exchange.abort()
@@ -213,7 +213,7 @@ class AsyncCheckpoints(ReplicaCheckpoints):
 
     @override
     def restore_engine(self) -> None:
-        """See :meth:`ReplicaCheckpoints.restore_engine`; keeps the exchange's state for :meth:`restore_exchange`."""
+        """Also keep the exchange's state for :meth:`restore_exchange`."""
         if self._restored is not None:
             self._exchange = self._restored.pop("exchange", None)
         super().restore_engine()

@@ -107,7 +107,7 @@ class AsyncGossipStrategy(AsyncStrategy):
 
     @override
     def set_world_ranks(self) -> None:
-        """See :meth:`ReplicaStrategy.set_world_ranks`; also refuses graphs that pairs cannot use."""
+        """Also refuse graphs that pairs cannot use."""
         super().set_world_ranks()
         n = self.num_nodes * self.num_processes
         Matchings(self.topology, n)  # made only to refuse the graph now, like the two below
@@ -118,7 +118,7 @@ class AsyncGossipStrategy(AsyncStrategy):
 
     @override
     def make_exchange(self, flat: FlatTensors, ledger: Ledger) -> AsyncGossip:
-        """See :meth:`AsyncStrategy.make_exchange`.
+        """Create the exchange between pairs of ranks. Collective.
 
         Raises:
             ValueError: an optimizer that DADAO cannot use.
@@ -143,7 +143,7 @@ class AsyncGossipStrategy(AsyncStrategy):
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
-        """See :meth:`AsyncStrategy.optimizer_step`; with DADAO the learning rate must be that of the start."""
+        """Step an optimizer. With DADAO the learning rate must be that of the start."""
         if self.momentum == "dadao" and (found := _constants(self.optimizers)) != self._constants:
             raise RefusalError(
                 f"AsyncGossipStrategy(momentum='dadao'): (lr, weight_decay) changed from {self._constants} to {found}; "

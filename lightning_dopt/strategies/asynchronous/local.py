@@ -101,7 +101,7 @@ class AsyncLocalStrategy(AsyncStrategy):
 
     @override
     def set_world_ranks(self) -> None:
-        """See :meth:`ReplicaStrategy.set_world_ranks`; also refuses shares and speeds of another number of ranks."""
+        """Also refuse shares and speeds of another number of ranks."""
         super().set_world_ranks()
         n = self.num_nodes * self.num_processes
         check_hub(self._rule(n), n, self.local_steps)

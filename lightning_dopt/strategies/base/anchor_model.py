@@ -7,7 +7,7 @@ from lightning_dopt.plan import Plan
 
 
 def has_anchors(plan: Plan) -> bool:
-    """Whether all syncs of parameters send changes since an anchor that the ranks share, and there is one."""
+    """Return whether a plan syncs parameters, and only as changes since an anchor that the ranks share."""
     syncs = [sync for sync in plan if sync.what.slot == "parameters"]
     return bool(syncs) and all(sync.signal == "delta" and not sync.when.at_end for sync in syncs)
 

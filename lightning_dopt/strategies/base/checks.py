@@ -9,6 +9,7 @@ import re
 import warnings
 from typing import Any
 
+from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
@@ -61,16 +62,16 @@ def refuse_unequal_ranks(options: str, module: Any, facts: dict[str, Any] | None
     Raises:
         ValueError: the ranks differ, as when one node has an old configuration file.
     """
-    parameters = [
-        f"{name}[{'lazy' if is_lazy(p) else 'x'.join(map(str, p.shape))}]:{p.dtype}{'' if p.requires_grad else ':frozen'}"
-        for name, p in module.named_parameters()
-    ]
+    parameters = [_describe_parameter(name, parameter) for name, parameter in module.named_parameters()]
     # Addresses of objects differ between processes.
     texts = {"options": re.sub(r" at 0x\w+", "", options), "parameters": ", ".join(parameters)}
     if facts is None:
-        facts = shared_facts(module.trainer) if module.trainer.state.fn == TrainerFn.FITTING else {}
-    digest = hashlib.sha256(json.dumps([texts, facts], sort_keys=True).encode()).hexdigest()
-    if len(set(plain.all_gather(digest))) == 1:  # the long texts travel only to name a difference
+        facts = {}
+        if module.trainer.state.fn == TrainerFn.FITTING:
+            facts = shared_facts(module.trainer)
+    own_hash = hashlib.sha256(json.dumps([texts, facts], sort_keys=True).encode()).hexdigest()
+    # The long texts are sent only to name a difference.
+    if len(set(plain.all_gather(own_hash))) == 1:
         return
     all_facts = plain.all_gather(facts)
     for rank, others in enumerate(all_facts):
@@ -86,15 +87,26 @@ def refuse_unequal_ranks(options: str, module: Any, facts: dict[str, Any] | None
                 )
 
 
+def _describe_parameter(name: str, parameter: Tensor) -> str:
+    shape = "lazy" if is_lazy(parameter) else "x".join(map(str, parameter.shape))
+    text = f"{name}[{shape}]:{parameter.dtype}"
+    if not parameter.requires_grad:
+        text += ":frozen"
+    return text
+
+
 def _difference(one: str, other: str) -> tuple[str, str]:
-    """The first arguments in which two texts differ."""
-    same = next((k for k, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
-    begin = one.rfind(" ", 0, same) + 1
-    here, there = (text[begin:].partition(", ")[0] or "nothing" for text in (one, other))
-    return here, there
+    """Return the first entries in which two comma-separated texts differ."""
+    common = os.path.commonprefix([one, other])  # noqa: RUF071  they are no paths
+    begin = common.rfind(" ") + 1
+
+    def entry(text: str) -> str:
+        return text[begin:].partition(", ")[0] or "nothing"
+
+    return entry(one), entry(other)
 
 
-def refuse_unequal_names(names: list[str], size: int) -> None:
+def refuse_unequal_names(names: list[str]) -> None:
     """Compare the names of trainable parameters of all ranks. Collective, on the default group.
 
     Raises:
@@ -102,13 +114,14 @@ def refuse_unequal_names(names: list[str], size: int) -> None:
     """
     all_names = plain.all_gather(names)
     for rank, theirs in enumerate(all_names):
-        for name in sorted(set(theirs) ^ set(all_names[0])):
+        differing = set(theirs) ^ set(all_names[0])
+        if differing:
             raise RefusalError(
-                f"ranks 0 and {rank} train different parameters: {name!r} is trained on one of them only"
+                f"ranks 0 and {rank} train different parameters: {min(differing)!r} is trained on one of them only"
             )
 
 
-def refuse_unequal_loaders(batches: float, size: int) -> None:
+def refuse_unequal_loaders(batches: float) -> None:
     """Compare the number of training batches of all ranks. Collective, on the default group.
 
     Raises:
@@ -129,10 +142,16 @@ def check_training(plan: Plan, inner: list[Optimizer], trainer: Any) -> None:
         ValueError: a callback or an optimizer does not suit the plan; says what to change.
     """
     clip = trainer.gradient_clip_val
-    custom = "configure_gradient_clipping" * is_overridden("configure_gradient_clipping", trainer.lightning_module)
-    scaling = "Trainer(precision='16-mixed')" * (getattr(trainer.precision_plugin, "scaler", None) is not None)
+    clipping = ""
+    if clip:
+        clipping = f"Trainer(gradient_clip_val={clip})"
+    elif is_overridden("configure_gradient_clipping", trainer.lightning_module):
+        clipping = "configure_gradient_clipping"
+    scaling = ""
+    if getattr(trainer.precision_plugin, "scaler", None) is not None:
+        scaling = "Trainer(precision='16-mixed')"
     refuse_unmeasured_errors(plan, trainer.callbacks)
-    check_optimizers(plan, inner, f"Trainer(gradient_clip_val={clip})" if clip else custom, scaling)
+    check_optimizers(plan, inner, clipping, scaling)
     warn_of_lost_weights(plan, inner, clip)
 
 
@@ -178,32 +197,46 @@ def warn_of_silence(engine: Engine, steps: float, size: int) -> bool:
 
 
 def overridden(trainer: Any, *hooks: str) -> list[str]:
-    """Return those of ``hooks`` that the module or a callback overrides, as ``Class.hook``; the strategies' callbacks aside."""
-    module = trainer.lightning_module
-    callbacks = [
-        each for each in trainer.callbacks if not type(each).__module__.startswith("lightning_dopt.strategies.")
-    ]
+    """Return those of ``hooks`` that the module or a callback overrides, as ``Class.hook``.
+
+    The callbacks that strategies add do not count.
+    """
+    found = _overridden_by(trainer.lightning_module, LightningModule, hooks)
+    for callback in trainer.callbacks:
+        if not type(callback).__module__.startswith("lightning_dopt.strategies."):
+            found += _overridden_by(callback, Callback, hooks)
+    return found
+
+
+def _overridden_by(owner: object, base: type, hooks: tuple[str, ...]) -> list[str]:
     found = []
-    for owner, parent in [(module, LightningModule), *((each, Callback) for each in callbacks)]:
-        for hook in hooks:
-            method, usual = getattr(owner, hook, None), getattr(parent, hook, None)
-            if None not in (usual, method) and getattr(method, "__func__", method) is not usual:
-                found.append(f"{type(owner).__name__}.{hook}")
+    for hook in hooks:
+        method = getattr(owner, hook, None)
+        inherited = getattr(base, hook, None)
+        if method is None or inherited is None:
+            continue
+        if getattr(method, "__func__", method) is not inherited:
+            found.append(f"{type(owner).__name__}.{hook}")
     return found
 
 
 def warn_of_skipped_hooks(owner: str, trainer: Any) -> None:
     """Warn of hooks around the backward pass, for strategies that have none."""
-    if hooks := overridden(trainer, "on_before_backward", "backward", "on_after_backward"):
+    hooks = overridden(trainer, "on_before_backward", "backward", "on_after_backward")
+    if hooks:
         rank_zero_warn(f"{owner}: has no backward pass, so {hooks[0]} is never called")
 
 
 def warn_of_unused(engine: Engine) -> None:
     """At the first sync, warn of a parameter without a gradient if a codec of weights carries errors from tensor to tensor."""
     for sync in engine.plan:
-        names = selected(sync, engine.parameters) if sync.what.slot == "parameters" and may_spread(sync) else []
+        if sync.what.slot != "parameters" or not may_spread(sync):
+            continue
+        names = selected(sync, engine.parameters)
         unused = [name for name in names if engine.parameters[name].grad is None]
-        codec = spreader(engine.plan, sync, engine.world.size) if 0 < len(unused) < len(names) else None
+        if not unused or len(unused) == len(names):
+            continue
+        codec = spreader(engine.plan, sync, engine.world.size)
         if isinstance(codec, Compressor) and not codec.layerwise:
             warnings.warn(
                 f"{unused[0]!r} has no gradient on this rank, but the error of {codec!r} moves it; freeze parameters that no "
@@ -220,15 +253,16 @@ def refuse_schedulers(plan: Plan, schedulers: list[Any]) -> None:
         ValueError: a scheduler follows a metric, which may differ between ranks; or the rate rises at first, but ``QSR`` has no
             ``warmup``, so its first round would be the longest.
     """
-    reading = [sync.when for sync in plan if sync.when.reads_lr]
+    following_lr = [sync.when for sync in plan if sync.when.reads_lr]
+    if not following_lr:
+        return
     for config in schedulers:
-        if reading and getattr(config, "reduce_on_plateau", False):
+        if getattr(config, "reduce_on_plateau", False):
             raise RefusalError(
-                f"Sync(when={reading[0]!r}): {type(config.scheduler).__name__} follows a metric, so that ranks may disagree on the "
-                "learning rate and wait for each other for ever; use a schedule of the step"
+                f"Sync(when={following_lr[0]!r}): {type(config.scheduler).__name__} follows a metric, so that ranks may "
+                "disagree on the learning rate and wait for each other for ever; use a schedule of the step"
             )
-        if reading:
-            refuse_rising_rate(plan, config.scheduler.optimizer)
+        refuse_rising_rate(plan, config.scheduler.optimizer)
 
 
 def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
@@ -238,10 +272,12 @@ def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
         ValueError: the first round would be the longest.
     """
     group = optimizer.param_groups[0]
-    for when in (sync.when for sync in plan):
+    for sync in plan:
+        when = sync.when
         if not isinstance(when, QSR) or when.warmup:
             continue
-        lr, peak = float(group["lr"]), max(float(group.get("initial_lr", 0.0)), float(group.get("max_lr", 0.0)))
+        lr = float(group["lr"])
+        peak = max(float(group.get("initial_lr", 0.0)), float(group.get("max_lr", 0.0)))
         if lr < peak:
             raise RefusalError(
                 f"Sync(when={when!r}): the learning rate begins at {lr:g}, below {peak:g}, which makes the first round the "
@@ -251,8 +287,8 @@ def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
 
 def warn_of_averages(plan: Plan, size: int, callbacks: list[Any]) -> None:
     """Warn if ``WeightAveraging`` averages replicas that differ."""
-    shared = any(s.what.slot == "gradients" and s.topology.is_mean(size) for s in plan)
-    if size > 1 and not shared and any(_private.averages_weights(c) for c in callbacks):
+    replicas_are_equal = any(sync.what.slot == "gradients" and sync.topology.is_mean(size) for sync in plan)
+    if size > 1 and not replicas_are_equal and any(_private.averages_weights(c) for c in callbacks):
         rank_zero_warn(
             "WeightAveraging averages each rank's own replica over time: the main checkpoint holds rank 0's average; validation "
             "measures, and after fit all ranks hold, the mean of their averages"
@@ -265,11 +301,12 @@ def refuse_unmeasured_errors(plan: Plan, callbacks: list[Any]) -> None:
     Raises:
         ValueError: no callback has ``measures_client_errors``.
     """
-    combine = next(
-        (s.combine for s in plan if isinstance(s.combine, Contribution) and s.combine.errors != "none"), None
-    )
-    if combine is not None and not any(getattr(c, "measures_client_errors", False) for c in callbacks):
-        raise RefusalError(f"{combine!r}: nothing measures errors, add callbacks.ClientErrors() to the Trainer")
+    for sync in plan:
+        needs_errors = isinstance(sync.combine, Contribution) and sync.combine.errors != "none"
+        if needs_errors and not any(getattr(callback, "measures_client_errors", False) for callback in callbacks):
+            raise RefusalError(
+                f"{sync.combine!r}: nothing measures errors, add callbacks.ClientErrors() to the Trainer"
+            )
 
 
 def check_momentum(plan: Plan, inner: list[Optimizer]) -> None:
@@ -306,10 +343,14 @@ def check_rows(plan: Plan, inner: list[Optimizer]) -> None:
         return
     for optimizer in inner:
         for group in optimizer.param_groups:
+            # The codec selects rows only of matrices with a shorter side above its rank.
             sides = [min(p.shape) for p in group["params"] if p.dim() == 2 and min(p.shape) > codec.rank]
-            whole = len(gradients) > 1 and ("sample" not in group or group["rank"] >= max(sides, default=0))
-            same = [group.get(key) for key in ("rank", "every", "sample")] == [codec.rank, codec.every, "top"]
-            if sides and not (same or whole):
+            if not sides:
+                continue
+            may_train_all_rows = len(gradients) > 1 and ("sample" not in group or group["rank"] >= max(sides))
+            selection = (group.get("rank"), group.get("every"), group.get("sample"))
+            trains_sent_rows = selection == (codec.rank, codec.every, "top")
+            if not (trains_sent_rows or may_train_all_rows):
                 raise RefusalError(
                     f"{codec!r} with {type(optimizer).__name__}: needs optim.Grass(rank={codec.rank}, every={codec.every}, "
                     "sample='top'), which trains the rows that are sent; for other optimizers use ErrorFeedback(GrassRows(...))"

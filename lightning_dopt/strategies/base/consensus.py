@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import contextmanager, nullcontext
+from enum import IntEnum
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +26,62 @@ NOTICEABLE = 10.0
 """Seconds of a mean after which the user is told of its progress, and of its cost."""
 
 
+class _Change(IntEnum):
+    """How callbacks have changed the consensus model in the module. Ranks follow the largest value of any rank."""
+
+    NONE = 0
+    IN_PLACE = 1
+    NEW_MEMORY = 2
+
+
+class _Progress:
+    """Tells how far the mean of ``total`` elements is, if it takes long."""
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._done = 0
+        self._began = self._told = time.perf_counter()
+
+    def add(self, elements: int) -> None:
+        self._done += elements
+        now = time.perf_counter()
+        if now - self._told > NOTICEABLE and 0 < self._done < self._total:
+            self._told = now
+            left = (now - self._began) * (self._total - self._done) / self._done
+            rank_zero_info(f"averaging the model: {self._done / self._total:.0%}, about {as_seconds(round(left))} left")
+
+
+class _LaneMeans:
+    """Collects a model tensor by tensor, in one flat buffer for each lane of an engine.
+
+    Args:
+        engine: Has the lanes.
+        known: Has the buffers that an earlier validation or checkpoint of this step has filled; ``None`` reuses none.
+    """
+
+    def __init__(self, engine: Engine, known: KnownMeans | None) -> None:
+        self._engine = engine
+        self._known = known
+        self._lanes = engine.flat.lanes
+        self._fields = {field.name: (index, field) for index, lane in enumerate(self._lanes) for field in lane.fields}
+        self.means = [lane.live for lane in self._lanes]
+        """A lane for which nothing is added stands for itself, and takes no memory."""
+
+    def add(self, name: str, value: Tensor) -> None:
+        index, field = self._fields[name]
+        if self._known is not None and index in self._known.kept:
+            _, self.means[index] = self._known.kept[index]
+            return
+        if self.means[index] is self._lanes[index].live:
+            device = "cpu" if self._engine.placement.on_host else None
+            self.means[index] = torch.empty_like(self.means[index], device=device)
+        field.of(self.means[index]).copy_(value)
+
+    def add_part(self, part: Lane, mean: Tensor) -> None:
+        for field in part.fields:
+            self.add(field.name, field.of(mean))
+
+
 class ConsensusModel:
     """The mean of all replicas, which can be swapped into the module.
 
@@ -37,22 +94,32 @@ class ConsensusModel:
     """
 
     def __init__(self, engine: Engine, module: nn.Module | None = None) -> None:
-        self.engine, self.module = engine, module
+        self.engine = engine
+        self.module = module
         self.distance: float | None = None
         """The distance of the replicas from their mean when it was last measured, as in :meth:`Engine.consensus`; ``None`` before
         the first step, when all are equal."""
-        self._swap: WeightSwap | None = None
-        self._shown: list[int] = []
-        self._addresses: list[int] = []
-        self._left: LeftWeights | WeightSwap | None = None
-        self._own = False
         self.known = engine.mean.known = KnownMeans(engine.world)
         self.evaluate = "consensus"
         """The option of the strategy. With ``"anchor"`` the shared model takes the place of the mean until training ends."""
         self.is_last_step: Callable[[], bool] = bool
         self.is_stopping: Callable[[], bool] = bool
-        self._was_costly = self._told = False
-        self._final: list[int] | None = None
+        self._was_costly = False
+        self._has_told_cost = False
+        self._in_own_block = False
+
+        # While the consensus model is shown:
+        self._swap: WeightSwap | None = None
+        self._shown_hashes: list[int] = []
+        self._shown_addresses: list[int] = []
+
+        # After training:
+        self._final_swap: LeftWeights | WeightSwap | None = None
+        self._final_hashes: list[int] | None = None
+
+    @property
+    def _device(self) -> torch.device:
+        return self.engine.flat.lanes[0].live.device
 
     def _not_optimized(self) -> dict[str, Tensor]:
         """Weights that no optimizer updates."""
@@ -62,12 +129,12 @@ class ConsensusModel:
         every = self.module.named_parameters()
         return {n: p for n, p in every if id(p) not in trained and (p.is_floating_point() or p.is_complex())}
 
-    def _weights(self) -> list[int]:
-        """Digests of the trained weights that are swapped in."""
+    def _present_hashes(self) -> list[int]:
+        """Return hashes of the trained weights that are swapped in."""
         assert self._swap is not None
         return digests(live for live, _ in self._swap.lanes)
 
-    def _locate(self) -> list[int]:
+    def _present_addresses(self) -> list[int]:
         return [p.data_ptr() for p in self.engine.parameters.values()]
 
     @property
@@ -77,7 +144,7 @@ class ConsensusModel:
 
     @property
     def avoids_mean(self) -> bool:
-        """Whether ``evaluate="auto"`` has found the exact mean too costly. That holds for good, so that losses stay comparable."""
+        """Whether ``evaluate="auto"`` has found the exact mean too costly. That is final, so that losses stay comparable."""
         if self.evaluate == "auto" and not self._was_costly and mean_is_costly(self.engine, self.is_stopping()):
             self._was_costly = True
             rank_zero_info(
@@ -100,7 +167,8 @@ class ConsensusModel:
 
     def measure(self) -> None:
         """Update :attr:`distance`. Collective."""
-        self.distance = float(self.engine.run(self.engine.consensus(take=lambda *_: None))[0])
+        distance, _ = self.engine.run(self.engine.consensus(take=lambda *_: None))
+        self.distance = float(distance)
 
     def model(self, read_only: bool = False) -> WeightSwap:
         """The present mean of all replicas, to be swapped in. Collective; updates :attr:`distance`.
@@ -109,92 +177,94 @@ class ConsensusModel:
             read_only: Whether the mean is only read, so that weights that are equal on all ranks need no copy to return to.
         """
         engine = self.engine
-        began, before = time.perf_counter(), engine.world.ledger.overhead
-        lanes, anchored = engine.flat.lanes, self.anchored
-        places = {field.name: (k, field) for k, lane in enumerate(lanes) for field in lane.fields}
-        means = [lane.live for lane in lanes]
+        began = time.perf_counter()
+        sent_before = engine.world.ledger.overhead
+        anchored = self.anchored
+        collected = _LaneMeans(engine, known=None if anchored else self.known)
 
-        def collect(name: str, value: Tensor) -> None:
-            k, field = places[name]
-            if k in self.known.kept and not anchored:  # an earlier validation or checkpoint of this step has left it
-                means[k] = self.known.kept[k][1]
-                return
-            if means[k] is lanes[k].live:
-                means[k] = torch.empty_like(means[k], device="cpu" if engine.placement.on_host else None)
-            field.of(means[k]).copy_(value)
-
-        def take(part: Lane, mean: Tensor) -> None:
-            for field in part.fields:
-                collect(field.name, field.of(mean))
-
-        anchors = anchors_of(engine) if anchored and not engine.run(self._any_rank_holds()) else {}
+        from_anchors: list[int] = []
+        if anchored and not engine.run(self._any_rank_has_written()):
+            from_anchors = self._collect_anchors(collected)
         # The other lanes are averaged: they have no anchors, or the user's code has written their weights.
-        shared = [k for k, lane in enumerate(lanes) if all(field.name in anchors for field in lane.fields)]
-        for k in shared:
-            for field in lanes[k].fields:
-                collect(field.name, anchors[field.name])
-        if shared and not engine.has_shared_model:
-            engine.run(self._equalize({k: means[k] for k in shared}))
-        distance, buffers = self._average(take, lend=read_only, without=shared)
-        means += buffers
+        distance, buffers = self._average(collected.add_part, skip_equal=read_only, without=from_anchors)
+        means = [*collected.means, *buffers]
         if not anchored:
             self.distance = float(distance) if engine.step else None
         with torch.no_grad():
             swap = WeightSwap(engine, means, self._other_means())
+
         # No copy is needed: these tensors hold the means again whenever the swap is undone.
-        kept: dict[Hashable, Tensor] = {k: away for k, away in enumerate(swap.away) if k not in shared}
+        kept: dict[Hashable, Tensor] = {
+            index: mean for index, mean in enumerate(swap.away) if index not in from_anchors
+        }
         self.known.keep(kept | {"buffers": means[-1]})
-        self._tell_cost(engine.world.ledger.overhead - before, time.perf_counter() - began)
+        self._tell_cost(engine.world.ledger.overhead - sent_before, time.perf_counter() - began)
         return swap
+
+    def _collect_anchors(self, collected: _LaneMeans) -> list[int]:
+        """Collect the lanes in which every tensor has an anchor, and return their indices. Collective."""
+        engine = self.engine
+        anchors = anchors_of(engine)
+        indices = []
+        for index, lane in enumerate(engine.flat.lanes):
+            if all(field.name in anchors for field in lane.fields):
+                indices.append(index)
+                for field in lane.fields:
+                    collected.add(field.name, anchors[field.name])
+        if indices and not engine.has_shared_model:
+            engine.run(self._equalize({index: collected.means[index] for index in indices}))
+        return indices
 
     def _equalize(self, anchors: dict[Hashable, Tensor]) -> Comm[None]:
         """Average copies of anchors if they differ between ranks, as they do after eager updates."""
-        engine, device = self.engine, self.engine.flat.lanes[0].live.device
-        equal = yield from KnownMeans(engine.world).find(anchors, device)
+        equal = yield from KnownMeans(self.engine.world).find(anchors, self._device)
         for name, values in anchors.items():
             if name not in equal:
-                wide = values.to(device, torch.promote_types(values.dtype, torch.float32), copy=True)
-                values.copy_((yield from engine.mean.mean(wide, "consensus")))
+                wide = values.to(self._device, torch.promote_types(values.dtype, torch.float32), copy=True)
+                values.copy_((yield from self.engine.mean.mean(wide, "consensus")))
 
-    def _any_rank_holds(self) -> Comm[bool]:
+    def _any_rank_has_written(self) -> Comm[bool]:
         """Whether a rank has written weights that the others do not know of yet, so that the anchors are out of date."""
         engine = self.engine
-        holds = any(lane.holds for runner in engine.runners for lane in runner.lanes)
-        flag = torch.tensor([holds], dtype=torch.uint8, device=engine.flat.lanes[0].live.device)
+        has_written = any(lane.holds for runner in engine.runners for lane in runner.lanes)
+        flag = torch.tensor([has_written], dtype=torch.uint8, device=self._device)
         return bool((yield engine.world.all_reduce_max(flag, "consensus")))
 
     def _average(
-        self, take: Callable[[Lane, Tensor], None], lend: bool = False, without: Collection[int] = ()
+        self, take: Callable[[Lane, Tensor], None], skip_equal: bool = False, without: Collection[int] = ()
     ) -> tuple[Tensor, list[Tensor]]:
-        """Average the lanes part by part, as :meth:`Engine.consensus` does, and tell of the progress if that takes long."""
+        """Average the lanes part by part, and return the distance of the replicas and the mean of the buffers. Collective.
+
+        Args:
+            take: Gets each part with its mean.
+            skip_equal: Whether to leave out lanes that are equal on all ranks.
+            without: Indices of further lanes to leave out.
+        """
         engine = self.engine
-        total, done = sum(lane.numel for lane in engine.flat.lanes), 0
-        began = told = time.perf_counter()
+        progress = _Progress(sum(lane.numel for lane in engine.flat.lanes))
 
         def take_and_tell(part: Lane, mean: Tensor) -> None:
-            nonlocal done, told
             take(part, mean)
-            done += part.numel
-            now = time.perf_counter()
-            if now - told > NOTICEABLE and 0 < done < total:
-                told, left = now, (now - began) * (total - done) / done
-                rank_zero_info(f"averaging the model: {done / total:.0%}, about {as_seconds(round(left))} left")
+            progress.add(part.numel)
 
-        average = CompressedMean(engine) if self.avoids_mean and not engine.run(self._any_rank_holds()) else None
+        average = None
+        # The compressed mean sends changes since the anchors, which a write has made stale.
+        if self.avoids_mean and not engine.run(self._any_rank_has_written()):
+            average = CompressedMean(engine)
         engine.flat.reclaim()
         try:
             return engine.run(
                 engine.mean.consensus(
-                    engine.flat.lanes, engine.buffers, "consensus", take_and_tell, lend, average, without
+                    engine.flat.lanes, engine.buffers, "consensus", take_and_tell, skip_equal, average, without
                 )
             )
         finally:
             engine.flat.hand_back()
 
     def _tell_cost(self, sent: int, seconds: float) -> None:
-        if self._told or sent < COSTLY or seconds < NOTICEABLE:
+        if self._has_told_cost or sent < COSTLY or seconds < NOTICEABLE:
             return
-        self._told = True
+        self._has_told_cost = True
         advice = "validate and save less often"
         if self.module is not None and not self.anchored and has_anchors(self.engine.plan):
             advice += ", or set the strategy's option evaluate to anchor, which uses the model of the last round"
@@ -205,11 +275,12 @@ class ConsensusModel:
 
     def _other_means(self) -> dict[Tensor, Tensor]:
         """The means of weights that no optimizer updates, as far as they differ between ranks. Collective."""
-        now, world = self._not_optimized(), self.engine.world
-        own: dict[Hashable, Tensor] = {("other", name): tensor for name, tensor in now.items()}
+        world = self.engine.world
+        own: dict[Hashable, Tensor] = {("other", name): tensor for name, tensor in self._not_optimized().items()}
 
         def means() -> Comm[dict[Hashable, Tensor]]:
-            known = yield from self.known.find(own, self.engine.flat.lanes[0].live.device)
+            known = yield from self.known.find(own, self._device)
+            # A tensor that is equal on all ranks is its own mean, and needs no swap.
             found = {name: mean for name, mean in known.items() if mean is not own[name]}
             for name, tensor in own.items():
                 if name not in known:
@@ -227,36 +298,43 @@ class ConsensusModel:
         """Swap the consensus :meth:`model` into the module until :meth:`hide`. Collective."""
         self._swap = self.model(read_only)
         self._swap.toggle()
-        # To notice if callbacks write to the consensus model.
-        self._shown, self._addresses = self._weights(), self._locate()
+        # Hashes and addresses show later whether callbacks have written to the consensus model.
+        self._shown_hashes = self._present_hashes()
+        self._shown_addresses = self._present_addresses()
 
     def renew(self) -> None:
         """Average the weights over all ranks again, if callbacks have replaced the consensus model. Collective."""
         if self._swap is None or self.engine.world.size == 1:
             return
-        world = self.engine.world
-        device = self.engine.flat.lanes[0].live.device
-        assigned = [now != before for now, before in zip(self._locate(), self._addresses, strict=True)]
-        changed = torch.tensor([2 if any(assigned) else int(self._weights() != self._shown)], dtype=torch.uint8).to(
-            device
-        )
+        moved = [now != before for now, before in zip(self._present_addresses(), self._shown_addresses, strict=True)]
+        change = _Change.NONE
+        if any(moved):
+            change = _Change.NEW_MEMORY
+        elif self._present_hashes() != self._shown_hashes:
+            change = _Change.IN_PLACE
+        self.engine.run(self._average_changed(change, moved))
 
-        def replace(part: Lane, mean: Tensor) -> None:
+    def _average_changed(self, own_change: _Change, moved: list[bool]) -> Comm[None]:
+        """Average what callbacks have changed on any rank. ``moved`` says which parameters have other memory on this one."""
+        engine = self.engine
+
+        def overwrite(part: Lane, mean: Tensor) -> None:
             part.live.copy_(mean)
 
-        def agreed() -> Comm[None]:
-            kind = int((yield world.all_reduce_max(changed, "consensus")))
-            if kind == 2:  # in new memory: the callback keeps both the parameter's own and the one that it has assigned
-                flags = yield world.all_reduce_max(torch.tensor(assigned, dtype=torch.uint8).to(device), "consensus")
-                names = [name for name, flag in zip(self.engine.parameters, flags.tolist(), strict=True) if flag]
-                for name in names:
-                    self.engine.parameters[name].data = self.engine.parameters[name].data.clone()
-                yield from self.engine.average(names)
-            elif kind:
-                self.known.forget()  # the kept memory holds the replica's own weights now
-                yield from self.engine.consensus(take=replace)
-
-        self.engine.run(agreed())
+        flag = torch.tensor([int(own_change)], dtype=torch.uint8).to(self._device)
+        change = int((yield engine.world.all_reduce_max(flag, "consensus")))
+        if change == _Change.NEW_MEMORY:
+            flags = torch.tensor(moved, dtype=torch.uint8).to(self._device)
+            flags = yield engine.world.all_reduce_max(flags, "consensus")
+            names = [name for name, has_moved in zip(engine.parameters, flags.tolist(), strict=True) if has_moved]
+            # The callback keeps the tensors that it has assigned, so the mean must not overwrite them.
+            for name in names:
+                engine.parameters[name].data = engine.parameters[name].data.clone()
+            yield from engine.average(names)
+        elif change == _Change.IN_PLACE:
+            # During the swap, the memory of the cached means has the replica's own weights.
+            self.known.forget()
+            yield from engine.consensus(take=overwrite)
 
     def hide(self) -> bool:
         """Swap the replica's own weights back in, if the module holds the consensus model.
@@ -266,9 +344,10 @@ class ConsensusModel:
         """
         if self._swap is None:
             return False
-        self.engine.flat.reclaim()  # the user's code may have replaced their memory
+        # The user's code may have given the parameters other memory.
+        self.engine.flat.reclaim()
         self.engine.flat.hand_back()
-        written = self._weights() != self._shown
+        written = self._present_hashes() != self._shown_hashes
         if written:
             self.known.forget()
         else:
@@ -281,17 +360,21 @@ class ConsensusModel:
 
         The replica's own weights stay in the buffers of the engine, for checkpoints that are saved later.
         """
-        engine, own = self.engine, {}
+        engine = self.engine
+        own: dict[Tensor, Tensor] = {}
 
-        def settle(part: Lane, mean: Tensor) -> None:
+        def put_into_module(part: Lane, mean: Tensor) -> None:
             for field in part.fields:
                 tensor = engine.flat.tensors[field.name]
-                own[tensor], value = tensor.data, field.of(mean).to(part.live.dtype)
-                # Memory of its own: a view would keep the whole part alive, and be saved with it.
-                tensor.data = shaped(value.clone() if len(part.fields) > 1 else value, tensor)
+                own[tensor] = tensor.data
+                value = field.of(mean).to(part.live.dtype)
+                if len(part.fields) > 1:
+                    # A view would keep the whole part alive, and be saved with it.
+                    value = value.clone()
+                tensor.data = shaped(value, tensor)
 
         others = self._other_means()
-        distance, means = self._average(settle)
+        distance, means = self._average(put_into_module)
         self.distance = float(distance)
         with torch.no_grad():
             for tensor, mean in others.items():
@@ -301,44 +384,52 @@ class ConsensusModel:
             if buffers:
                 engine.buffers.lane.live.copy_(means[-1])
                 engine.buffers.unpack()
-        self._left = LeftWeights(own, buffers)
+        self._final_swap = LeftWeights(own, buffers)
         self.known.forget()
-        self._final = digests(engine.parameters.values()) if engine.world.size > 1 else None
+        self._final_hashes = None
+        if engine.world.size > 1:
+            self._final_hashes = digests(engine.parameters.values())
 
     def unite(self) -> None:
         """Average the final model again if hooks have replaced it on every rank, as ``WeightAveraging`` does. Collective.
 
         Changes on only some ranks are not averaged, as with DDP.
         """
-        if self._final is None:
+        if self._final_hashes is None:
             return
-        engine, device = self.engine, self.engine.flat.lanes[0].live.device
-        parameters = list(engine.parameters.values())
-        untouched = any(p.device != device for p in parameters) or digests(parameters) == self._final
+        parameters = list(self.engine.parameters.values())
+        has_left_device = any(parameter.device != self._device for parameter in parameters)
+        untouched = has_left_device or digests(parameters) == self._final_hashes
+        self.engine.run(self._average_final(parameters, untouched))
 
-        def agreed() -> Comm[None]:
-            flag = torch.tensor([untouched], dtype=torch.uint8, device=device)
-            if bool((yield engine.world.all_reduce_max(flag, "consensus"))):
-                return
-            known = yield from KnownMeans(engine.world).find(dict(enumerate(parameters)), device)
-            yield from engine.mean.average([p for k, p in enumerate(parameters) if k not in known])
-            if engine.buffers.buffers:
-                engine.buffers.pack()
-                yield from engine.mean.mean(engine.buffers.lane.live, "consensus")
-                engine.buffers.unpack()
-            self._final = digests(parameters)
-
-        engine.run(agreed())
+    def _average_final(self, parameters: list[Tensor], untouched: bool) -> Comm[None]:
+        engine = self.engine
+        flag = torch.tensor([untouched], dtype=torch.uint8, device=self._device)
+        untouched_on_any_rank = yield engine.world.all_reduce_max(flag, "consensus")
+        if untouched_on_any_rank:
+            return
+        equal = yield from KnownMeans(engine.world).find(dict(enumerate(parameters)), self._device)
+        yield from engine.mean.average([parameter for index, parameter in enumerate(parameters) if index not in equal])
+        if engine.buffers.buffers:
+            engine.buffers.pack()
+            yield from engine.mean.mean(engine.buffers.lane.live, "consensus")
+            engine.buffers.unpack()
+        self._final_hashes = digests(parameters)
 
     @property
     def swapped(self) -> list[Tensor]:
         """The tensors of the module that hold other values, in the same memory, within :meth:`own`."""
-        swap = self._left or self._swap
-        return [] if swap is None else swap.tensors
+        swap = self._final_swap or self._swap
+        if swap is None:
+            return []
+        return swap.tensors
 
     @contextmanager
     def own(self) -> Iterator[None]:
         """Within the block, the module holds the replica's own weights. Blocks may be nested."""
-        swap = None if self._own else self._left or self._swap
-        with patched(self, _own=True), torch.no_grad(), swap or nullcontext():
+        swap = self._final_swap or self._swap
+        if self._in_own_block:
+            # The enclosing block has swapped already.
+            swap = None
+        with patched(self, _in_own_block=True), torch.no_grad(), swap or nullcontext():
             yield

@@ -33,7 +33,9 @@ def copied(
         ValueError: the module cannot be copied.
     """
     compiled = _private.is_compiled(module)
-    shared = [trainer, *([module._compiler_ctx] if compiled else [])]
+    shared: list[object] = [trainer]
+    if compiled:
+        shared.append(module._compiler_ctx)
     try:
         copy: Any = deepcopy(module, {id(each): each for each in shared})  # the memo keeps these from being copied
     except Exception as error:
@@ -50,8 +52,12 @@ def copied(
     positions = len(inspect.signature(module.training_step).parameters)
 
     def loss(batch: Any) -> Tensor:
-        out = copy.training_step(*(batch, 0)[:positions])
-        return out["loss"] if isinstance(out, dict) else out
+        # The step may or may not take the index of the batch.
+        arguments = (batch, 0)[:positions]
+        out = copy.training_step(*arguments)
+        if isinstance(out, dict):
+            return out["loss"]
+        return out
 
     loggers = trainer.loggers
     trainer.loggers = [DummyLogger() for _ in loggers]  # the step may also use self.logger directly

@@ -65,22 +65,29 @@ class LoopDriver:
         watches: bool = True,
         on_write: OnWrite = "agree",
     ) -> None:
-        self.loop, self.module = loop, loop.module
-        self._make, self._clock, self._watches = make, clock, watches
-        self._on_write = on_write
+        self.loop = loop
+        self.module = loop.module
         self.scaler = loop.scaler
-        self._stepping: int | None = None  # the optimizer that the gradients in progress are for
-        self._silent = False
+        self._make = make
+        self._clock = clock
+        self._watches = watches
+        self._on_write = on_write
+        self._stepping: int | None = None
+        """The index of the optimizer that steps next, until its gradients are synchronized."""
+        self._has_warned_of_silence = False
         self._connect()
         self.meter = Meter(None, self.engine.world, step_seconds)
-        self.speeds = Speeds(self.engine.world.ledger) if self._waits_for_slowest_machine() else None
+        self.speeds: Speeds | None = None
+        if self._waits_for_slowest_machine():
+            self.speeds = Speeds(self.engine.world.ledger)
 
     def _waits_for_slowest_machine(self) -> bool:
         """Whether each rank is a replica, and all take the same steps on several machines."""
-        strategy = self.loop.trainer.strategy if isinstance(self.loop, TrainerLoop) else None
+        if isinstance(self.loop, TrainerLoop):
+            strategy = self.loop.trainer.strategy
+            if any(getattr(strategy, option, None) for option in ("steps_alone", "pace", "leave_out", "patience")):
+                return False
         size = self.engine.world.size
-        if any(getattr(strategy, option, None) for option in ("steps_alone", "pace", "leave_out", "patience")):
-            return False
         return dist.is_initialized() and size == dist.get_world_size() and rendezvous.apart(size)
 
     def _connect(self) -> None:
@@ -118,7 +125,7 @@ class LoopDriver:
 
     def never_warn(self) -> None:
         """Give no warning at the end of a run without any exchange."""
-        self._silent = True
+        self._has_warned_of_silence = True
 
     # ------------------------------------------------------------------ the step
 
@@ -142,7 +149,8 @@ class LoopDriver:
         Raises:
             ValueError: manual optimization steps twice where the plan needs a forward pass in between.
         """
-        engine, position = self.engine, self.position(optimizer)
+        engine = self.engine
+        position = self.position(optimizer)
         if position == self.index.clock and not self.automatic and not engine.begun:
             raise RefusalError(
                 "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
@@ -158,7 +166,8 @@ class LoopDriver:
             out = first_pass(engine, closure) if engine.corrections else closure()
             if engine.passes == 2:
                 second_pass(engine, closure, self.module, self._group(position))
-            self._sync_gradients()  # unless the backward pass has: there were two, or none within the closure
+            # Usually after_backward() has done this. It has not if the closure has run two backward passes, or none.
+            self._sync_gradients()
             return out
 
         return closure_and_sync
@@ -175,9 +184,11 @@ class LoopDriver:
             self._sync_gradients()
 
     def _sync_gradients(self) -> None:
-        position, self._stepping = self._stepping, None  # both the closure and after_backward call this
+        position = self._stepping
         if position is None:
             return
+        # Both the closure and after_backward() call this, and only the first call counts.
+        self._stepping = None
         if position == self.index.clock:
             self.meter.computed_gradients()
         else:
@@ -186,10 +197,13 @@ class LoopDriver:
         self.padding.clear_gradients()
 
     def _group(self, position: int) -> int:
+        """Return the engine's group of gradients for the optimizer with an index."""
         return position if self.index.several else 0
 
     def _loss_scale(self) -> float | None:
-        return float(self.scaler.get_scale()) if self.scaler is not None and self.scaler.is_enabled() else None
+        if self.scaler is None or not self.scaler.is_enabled():
+            return None
+        return float(self.scaler.get_scale())
 
     def is_clock(self, optimizer: Optimizer) -> bool:
         """Whether the steps of an optimizer are those that the plan counts."""
@@ -205,7 +219,8 @@ class LoopDriver:
             engine.count()
             return
         if engine.communicates():
-            self.writes.protect()  # before the round, which would otherwise undo what the user's code wrote
+            # The round would otherwise undo what the user's code has written.
+            self.writes.protect()
             if not self._has_communicated:
                 self._begin_to_communicate()
             with self.copies.following(engine), self.padding.kept():
@@ -213,10 +228,17 @@ class LoopDriver:
         else:
             engine.run(engine.after_step())
         self.writes.synced()
-        if (notice := engine.placement.notice) is not None:
+        self._report_adaptations()
+
+    def _report_adaptations(self) -> None:
+        """Tell the user once if the engine has moved its state, or has fitted its rounds to the link."""
+        engine = self.engine
+        notice = engine.placement.notice
+        if notice is not None:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
-        if engine.fitter is not None and (rung := engine.fitter.news) is not None:
+        if engine.fitter is not None and engine.fitter.news is not None:
+            rung = engine.fitter.news
             engine.fitter.news = None
             options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
             rank_zero_info(
@@ -247,8 +269,8 @@ class LoopDriver:
     def warn_of_silence(self) -> None:
         """Warn once if the run ends without any exchange."""
         engine = self.engine
-        if engine.step and not self._silent:
-            self._silent = checks.warn_of_silence(engine, engine.step, engine.world.size)
+        if engine.step and not self._has_warned_of_silence:
+            self._has_warned_of_silence = checks.warn_of_silence(engine, engine.step, engine.world.size)
 
     def close(self) -> None:
         """Release the engine, also after an error. Not collective."""
@@ -305,16 +327,19 @@ class PlanDriver(LoopDriver):
     def warn(self) -> None:
         """Warn at the start of training if the run is known to be too short for the plan."""
         steps = self.trainer.estimated_stepping_batches
-        known = steps > 0 and self.automatic
-        self._silent = checks.warn_of_silence(self.engine, steps if known else math.inf, self.engine.world.size)
+        is_known = steps > 0 and self.automatic
+        if not is_known:
+            steps = math.inf
+        self._has_warned_of_silence = checks.warn_of_silence(self.engine, steps, self.engine.world.size)
         warn_of_few_rounds(self.engine.plan, self.trainer)
 
     def _watch_masks(self) -> None:
-        """Look for masks after backward often if the user has code there, otherwise never."""
+        """Look for masked gradients after the backward pass only if the user has code that runs there."""
         hooks = checks.overridden(
             self.trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
         )
-        self.engine.masks.after_backward_every = EVERY if hooks or not self.automatic else None
+        may_mask = bool(hooks) or not self.automatic
+        self.engine.masks.after_backward_every = EVERY if may_mask else None
 
 
 class MachineEngine(Engine):
@@ -333,7 +358,8 @@ def make_engine(
     engine: type[Engine] = Engine,
 ) -> Engine:
     """Create the engine of a module and its optimizers."""
-    saved = set(module.state_dict(keep_vars=True))  # others are constant, such as rotary tables
+    # Buffers outside the state dict are taken for constants, such as rotary tables.
+    saved = set(module.state_dict(keep_vars=True))
     return engine(
         plan,
         index.trainable,

@@ -20,6 +20,9 @@ def tables(module: nn.Module) -> list[str]:
 
     The output layer is the one that a model of transformers declares, or the last linear layer if it has a row for each row of
     an embedding.
+
+    These names become part of the stored plan. :func:`~lightning_dopt.outer.roles_of` also counts pruned and parametrized
+    weights, so it cannot take this function's place without changing the plans of such models.
     """
     layers = list(module.modules())
     embeddings = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
@@ -38,10 +41,15 @@ def with_dense_tables(plan: Plan, module: nn.Module, begun: str | None = None) -
         module: The module.
         begun: The text of the plan in the checkpoint of a resumed run, which continues as it began.
     """
-    hidden = next((c.match for c in plan.corrections if isinstance(c, MatrixStep) and c.match.startswith("!")), None)
-    if hidden is None or not any(sync.what.match == hidden[1:] for sync in plan):
+    # Such a plan has two patterns: "!a|b" selects the parameters with matrix steps, and "a|b" all others.
+    steps = [correction for correction in plan.corrections if isinstance(correction, MatrixStep)]
+    matrices = next((step.match for step in steps if step.match.startswith("!")), None)
+    if matrices is None:
         return plan
-    missed = [name for name in tables(module) if matches(name, hidden)]
+    dense = matrices.removeprefix("!")
+    if not any(sync.what.match == dense for sync in plan):
+        return plan
+    missed = [name for name in tables(module) if matches(name, matrices)]
     if not missed:
         return plan
     if begun is not None and is_text_of(begun, plan):
@@ -50,10 +58,15 @@ def with_dense_tables(plan: Plan, module: nn.Module, begun: str | None = None) -
             "the output layer to the optimizer"
         )
         return plan
-    wider = "|".join([hidden, *map(glob.escape, missed)])
-    patterns = {hidden: wider, hidden[1:]: wider[1:]}
+    with_tables = "|".join([dense, *map(glob.escape, missed)])
+    return _with_patterns(plan, {matrices: f"!{with_tables}", dense: with_tables})
+
+
+def _with_patterns(plan: Plan, patterns: dict[str, str]) -> Plan:
+    """Return a copy of a plan in which syncs and matrix steps have other patterns."""
     changed = copy.deepcopy(plan)
-    parts: list[Any] = [sync.what for sync in changed]
-    for part in parts + [c for c in changed.corrections if isinstance(c, MatrixStep)]:
-        part.match = patterns.get(part.match, part.match)
+    components: list[Any] = [sync.what for sync in changed]
+    components += [correction for correction in changed.corrections if isinstance(correction, MatrixStep)]
+    for component in components:
+        component.match = patterns.get(component.match, component.match)
     return changed

@@ -26,7 +26,8 @@ def facts_of(*owners: Any) -> dict[str, Any]:
     for owner in owners:
         if not hasattr(owner, "shared_facts"):
             continue
-        method, given = f"{type(owner).__name__}.shared_facts()", owner.shared_facts()
+        method = f"{type(owner).__name__}.shared_facts()"
+        given = owner.shared_facts()
         if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
             raise RefusalError(f"{method} must return a mapping of names to JSON values")
         for name, value in given.items():
@@ -46,10 +47,29 @@ def refuse_unequal_facts(who: str, one: Mapping[str, Any], other: Mapping[str, A
         ValueError: the facts differ between ranks.
     """
     for name in {**one, **other}:
-        texts = [json.dumps(facts[name], sort_keys=True) if name in facts else "missing" for facts in (one, other)]
-        if texts[0] != texts[1]:
-            first = max(len(os.path.commonprefix(texts)) - 30, 0)  # noqa: RUF071  they are no paths
-            here, there = ("..." * (first > 0) + t[first : first + 80] + "..." * (len(t) > first + 80) for t in texts)
+        here = _as_text(one, name)
+        there = _as_text(other, name)
+        if here != there:
+            position = len(os.path.commonprefix([here, there]))  # noqa: RUF071  they are no paths
             raise RefusalError(
-                f"{who} differ in {name!r} of shared_facts(), {here} and {there}: give all the same data and configuration"
+                f"{who} differ in {name!r} of shared_facts(), {_excerpt(here, position)} and {_excerpt(there, position)}: "
+                "give all the same data and configuration"
             )
+
+
+def _as_text(facts: Mapping[str, Any], name: str) -> str:
+    if name not in facts:
+        return "missing"
+    return json.dumps(facts[name], sort_keys=True)
+
+
+def _excerpt(text: str, position: int) -> str:
+    """Return the part of a long text around a position."""
+    start = max(position - 30, 0)
+    end = start + 80
+    excerpt = text[start:end]
+    if start > 0:
+        excerpt = "..." + excerpt
+    if end < len(text):
+        excerpt += "..."
+    return excerpt

@@ -29,14 +29,20 @@ def checksum(value: Any) -> int:
         return key(len(value), *map(checksum, value))
     if is_dataclass(value):
         return checksum(vars(value))
-    # hash() of a text differs between processes, and the repr of other objects may hold an address.
-    return zlib.crc32(repr(value).encode()) if isinstance(value, (int, float, str)) else 0
+    if isinstance(value, (int, float, str)):
+        # hash() of a text differs between processes.
+        return zlib.crc32(repr(value).encode())
+    # The repr of other objects may contain an address.
+    return 0
 
 
 def random_checksum(state: Mapping[str, Any], device: torch.device) -> int:
     """A checksum of a random state from ``rng_state``: of the CPU and of one device. Generators of other devices may differ."""
-    own = state[device.type][device.index or 0] if device.type != "cpu" else None
-    return key(checksum(state["torch"]), checksum(repr((state["python"], state.get("numpy")))), checksum(own))
+    of_device = None
+    if device.type != "cpu":
+        of_device = state[device.type][device.index or 0]
+    of_python_and_numpy = repr((state["python"], state.get("numpy")))
+    return key(checksum(state["torch"]), checksum(of_python_and_numpy), checksum(of_device))
 
 
 def agree_on_inputs(
@@ -57,13 +63,15 @@ def agree_on_inputs(
     """
     own = torch.tensor([checksum(batch), random_checksum(rng_state(), device)], dtype=torch.int64)
     # The maximum of ~own gives the minimum, in the same message.
-    largest = group.all_reduce_max(torch.cat([own, ~own]).to(device), label).wait().cpu()
-    other_batch, other_random = (largest[:2] != ~largest[2:]).tolist()
+    reduced = group.all_reduce_max(torch.cat([own, ~own]).to(device), label).wait().cpu()
+    largest = reduced[:2]
+    smallest = ~reduced[2:]
+    batches_differ, random_states_differ = (largest != smallest).tolist()
     first = dist.get_rank() - group.rank
-    if other_batch:
+    if batches_differ:
         raise RefusalError(
             f"{owner}: ranks {first} to {first + group.size - 1} share {shared}, but have different batches; "
             "let Lightning add the sampler, or give yours strategy.distributed_sampler_kwargs"
         )
-    if other_random:
+    if random_states_differ:
         set_portable_state(plain.broadcast(portable_state(device), first, group.group), device)

@@ -84,12 +84,20 @@ class TrainerLoop:
         """Whether this is the last batch of the last epoch."""
         return self.trainer.is_last_batch and self.trainer.current_epoch + 1 == self.trainer.max_epochs
 
+    @property
+    def at_planned_end(self) -> bool:
+        """Whether training has reached ``max_steps`` or its last batch."""
+        return 0 < self.trainer.max_steps <= self.trainer.global_step or self.in_last_batch
+
     def ends(self) -> tuple[float, float]:
         """Return ``max_steps``, and Lightning's estimate."""
         trainer = self.trainer
-        known = trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0
-        estimate = trainer.estimated_stepping_batches if known else math.inf
-        end = trainer.max_steps if trainer.max_steps > 0 else math.inf
+        end = estimate = math.inf
+        if trainer.max_steps > 0:
+            end = trainer.max_steps
+        # With manual optimization Lightning cannot count the steps.
+        if trainer.lightning_module.automatic_optimization and trainer.estimated_stepping_batches > 0:
+            estimate = trainer.estimated_stepping_batches
         return end, estimate
 
     def next_save(self) -> float:
@@ -98,16 +106,19 @@ class TrainerLoop:
 
     def skip(self, steps: int) -> None:
         """Move the Trainer's step, and the schedulers with ``interval="step"``."""
-        trainer, module = self.trainer, self.trainer.lightning_module
+        trainer = self.trainer
+        module = trainer.lightning_module
         first = trainer.global_step
         _private.skip_steps(trainer, steps)
         for config in trainer.lr_scheduler_configs:
             if config.reduce_on_plateau:
                 continue
             if module.automatic_optimization and config.interval == "step":
+                missed = (first + steps) // config.frequency - first // config.frequency
                 with warnings.catch_warnings():
-                    warnings.simplefilter("ignore")  # of a schedule's step before the optimizer's first
-                    for _ in range((first + steps) // config.frequency - first // config.frequency):
+                    # torch warns if a scheduler steps before its optimizer has.
+                    warnings.simplefilter("ignore")
+                    for _ in range(missed):
                         module.lr_scheduler_step(config.scheduler, None)
             elif not self._has_skipped:
                 rank_zero_warn(
@@ -118,9 +129,8 @@ class TrainerLoop:
 
     def stop(self) -> None:
         """Stop the Trainer, unless it ends anyway."""
-        trainer = self.trainer
-        if not (0 < trainer.max_steps <= trainer.global_step or self.in_last_batch):
-            trainer.should_stop = True
+        if not self.at_planned_end:
+            self.trainer.should_stop = True
 
     def shared_facts(self) -> dict[str, Any]:
         """Return the facts of the module and the data module."""

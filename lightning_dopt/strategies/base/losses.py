@@ -24,10 +24,14 @@ def loss_name(metrics: Mapping[str, Any], validation: bool) -> str | None:
 
 def scalar(value: Any) -> float | None:
     """Return a number, or a tensor with one element, as a float; ``None`` for anything else."""
-    is_number = isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
-    return float(value) if is_number else None
+    if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1):
+        return float(value)
+    return None
 
 
 def validation_loss(metrics: Mapping[str, Any]) -> float | None:
     """Return the loss of the last validation; ``None`` if there is none."""
-    return scalar(metrics.get(loss_name(metrics, validation=True) or ""))
+    name = loss_name(metrics, validation=True)
+    if name is None:
+        return None
+    return scalar(metrics[name])

@@ -33,8 +33,10 @@ def crosses_by_gloo(plan: Plan, world_size: int) -> bool:
 
 def within_as_begun(text: str, make: Callable[[int], Plan], world_size: int) -> int | None:
     """Return the ranks per replica of a stored plan; ``None`` if ``make`` gives that plan for no number."""
-    sizes = (size for size in range(1, world_size + 1) if world_size % size == 0)
-    return next((size for size in sizes if is_text_of(text, make(size))), None)
+    for within in range(1, world_size + 1):
+        if world_size % within == 0 and is_text_of(text, make(within)):
+            return within
+    return None
 
 
 def tell_replicas(within: int) -> None:

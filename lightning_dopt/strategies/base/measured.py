@@ -35,29 +35,38 @@ def measured(trainer: Trainer, module: LightningModule, metric: str, batches: in
     """
     if not trainer.val_dataloaders:
         raise RefusalError(f"{owner}(metric={metric!r}): needs validation data")
-    total, count = torch.zeros((), dtype=torch.float64), 0.0
+    total = torch.zeros((), dtype=torch.float64)
+    count = 0.0
     with _captured(module) as logged:
-        for index, loader in enumerate(_loaders(trainer)):
-            for k, batch in enumerate(loader):
-                if batches and k >= batches:
+        for loader_index, loader in enumerate(_loaders(trainer)):
+            for batch_index, batch in enumerate(loader):
+                if batches and batch_index >= batches:
                     break
                 logged.clear()
-                _step(trainer, batch, k, index)
+                _step(trainer, batch, batch_index, loader_index)
                 if metric not in logged:
                     raise RefusalError(
                         f"{owner}(metric={metric!r}): validation_step does not log this name; it logs {sorted(logged)}"
                     )
                 value, size = logged[metric]
-                size = size if size is not None else next((len(t) for t in tensors(batch) if t.dim()), 1)
+                if size is None:
+                    size = _batch_size(batch)
                 total += size * torch.as_tensor(value).detach().double().cpu()
                 count += size
     return (total / max(count, 1.0)).float().to(module.device)
 
 
-def _step(trainer: Trainer, batch: Any, k: int, index: int) -> None:
+def _batch_size(batch: Any) -> int:
+    """Return the length of the first tensor in a batch that is no scalar, or 1."""
+    return next((len(tensor) for tensor in tensors(batch) if tensor.dim()), 1)
+
+
+def _step(trainer: Trainer, batch: Any, batch_index: int, loader_index: int) -> None:
     strategy = trainer.strategy
-    batch = strategy.batch_to_device(batch, dataloader_idx=index)
-    arguments = (batch, k) if len(_loaders(trainer)) == 1 else (batch, k, index)
+    batch = strategy.batch_to_device(batch, dataloader_idx=loader_index)
+    arguments = [batch, batch_index]
+    if len(_loaders(trainer)) != 1:
+        arguments.append(loader_index)
     with torch.no_grad(), strategy.precision_plugin.val_step_context():
         strategy.validation_step(*arguments)
 
@@ -90,4 +99,6 @@ def _metrics(parent: nn.Module) -> list[tuple[str, Metric]]:
 
 def _loaders(trainer: Trainer) -> list[Any]:
     loaders = trainer.val_dataloaders
-    return list(loaders) if isinstance(loaders, (list, tuple)) else [loaders]
+    if isinstance(loaders, (list, tuple)):
+        return list(loaders)
+    return [loaders]

@@ -30,32 +30,36 @@ class Meter:
 
     def __init__(self, trainer: Any, world: World, step_seconds: float | None = None) -> None:
         self.trainer = trainer
-        self.world, self.step_seconds = world, step_seconds
+        self.world = world
+        self.step_seconds = step_seconds
         self._last: tuple[float, float] | None = None
-        self._counted = False
-        self.news = False
+        self._step_is_on_clock = False
+        self._has_unlogged_step = False
         """Whether a step has been taken since the numbers were last logged."""
 
     def computed(self) -> None:
         """Add the computing since the last call to the clock, unless steps have a given length."""
         if self.world.clock is None or self.step_seconds is not None:
             return
-        now, stalled = time.perf_counter(), self.world.ledger.stall_s
+        now = time.perf_counter()
+        stalled = self.world.ledger.stall_s
         if self._last is not None:
+            began, stalled_before = self._last
             # Waits for the real network do not count; the clock adds those of the virtual link.
-            self.world.clock.compute(max(0.0, now - self._last[0] - (stalled - self._last[1])))
+            self.world.clock.compute(max(0.0, now - began - (stalled - stalled_before)))
         self._last = (now, stalled)
 
     def computed_gradients(self) -> None:
         """Advance the clock when the gradients of a step are complete. A step of given length is added here, once."""
         self.computed()
-        if self.world.clock is not None and self.step_seconds is not None and not self._counted:
+        if self.world.clock is not None and self.step_seconds is not None and not self._step_is_on_clock:
             self.world.clock.compute(self.step_seconds)
-            self._counted = True
+            self._step_is_on_clock = True
 
     def stepped(self) -> None:
         """Count a step as complete, with its communication."""
-        self._counted, self.news = False, True
+        self._step_is_on_clock = False
+        self._has_unlogged_step = True
 
     def log_if_due(self, engine: Engine, distance: float | None) -> None:
         """Call :meth:`log` after each new step that Lightning logs, and at the end of an epoch or of training."""
@@ -64,7 +68,7 @@ class Meter:
 
     def due(self, engine: Engine) -> bool:
         """Whether :meth:`log_if_due` has something to do after this batch."""
-        if not self.news:
+        if not self._has_unlogged_step:
             return False
         trainer = self.trainer
         due = engine.step % max(1, trainer.log_every_n_steps) == 0
@@ -72,9 +76,12 @@ class Meter:
 
     def log(self, module: LightningModule, engine: Engine, distance: float | None) -> None:
         """Log the counts so far, some of them in the progress bar."""
-        self.news = False
-        ledger, clock = self.world.ledger, self.world.clock
-        shown = {"consensus/distance": distance} if distance is not None else {}
+        self._has_unlogged_step = False
+        ledger = self.world.ledger
+        clock = self.world.clock
+        shown: dict[str, float] = {}
+        if distance is not None:
+            shown["consensus/distance"] = distance
         quiet: dict[str, float] = {}
         if self.world.links is not None:
             quiet |= {"comm/lost_peers": len(self.world.lost), "comm/skipped": ledger.skipped}

@@ -53,20 +53,22 @@ class OptimizerIndex:
                 "LBFGS evaluates the loss a different number of times on each rank; use another optimizer"
             )
         self._replace_stale()
-        # Indices of groups, not the groups themselves: restoring an optimizer replaces them.
-        self._places = {id(p): (o, k) for o in optimizers for k, g in enumerate(o.param_groups) for p in g["params"]}
-        names = {id(p): n for n, p in self.trainable.items()}
-        self.groups = [
-            [names[id(p)] for g in o.param_groups for p in g["params"] if id(p) in names] for o in optimizers
-        ]
+        # Groups are kept by index, because restoring an optimizer replaces the groups themselves.
+        self._places: dict[int, tuple[Optimizer, int]] = {}
+        for optimizer in optimizers:
+            for index, group in enumerate(optimizer.param_groups):
+                self._places |= {id(p): (optimizer, index) for p in group["params"]}
+        names = {id(p): name for name, p in self.trainable.items()}
+        self.groups: list[list[str]] = []
+        """The names of the trainable parameters of each optimizer."""
+        for optimizer in optimizers:
+            self.groups.append([names[id(p)] for p in _parameters(optimizer) if id(p) in names])
         self._check_disjoint()
 
     def _replace_stale(self) -> None:
         present = {id(p) for p in self.trainable.values()}
-        frozen_or_known = present | {id(p) for o in self.optimizers for p in _frozen(o)}
         for optimizer in self.optimizers:
-            held = [p for g in optimizer.param_groups for p in g["params"]]
-            stale = [p for p in held if id(p) not in frozen_or_known]
+            stale = [p for p in _parameters(optimizer) if p.requires_grad and id(p) not in present]
             if not stale:
                 continue
             if len(self.optimizers) > 1 or len(optimizer.param_groups) > 1 or optimizer.state:
@@ -99,8 +101,11 @@ class OptimizerIndex:
 
     def lr(self, name: str) -> float:
         """The current learning rate of a parameter; 0 if no optimizer has it."""
-        optimizer, group = self._places.get(id(self.trainable[name]), (None, 0))
-        return float(optimizer.param_groups[group]["lr"]) if optimizer is not None else 0.0
+        place = self._places.get(id(self.trainable[name]))
+        if place is None:
+            return 0.0
+        optimizer, group = place
+        return float(optimizer.param_groups[group]["lr"])
 
     def state(self, name: str, key: str) -> Tensor:
         """A state tensor of the clock optimizer; see :func:`state_tensor`."""
@@ -124,40 +129,47 @@ class CopiesOfWeights:
         self.optimizers = optimizers
         self._keys: dict[int, list[str]] = {}
 
-    def _found(self, optimizer: Optimizer) -> list[str]:
+    def _keys_of_copies(self, optimizer: Optimizer) -> list[str]:
         """The keys of states that are copies of the weights."""
-        if id(optimizer) not in self._keys:
-            far: dict[str, float] = {}
-            size = 0.0
-            for p, state in optimizer.state.items():
-                size += float(local(p.detach()).abs().square().sum())
-                for key, value in state.items():
-                    if isinstance(value, Tensor) and value.shape == p.shape and value.dtype.is_floating_point:
-                        apart = local(value.detach()).to(p.device) - local(p.detach())
-                        far[key] = far.get(key, 0.0) + float(apart.abs().square().sum())
-            if not size:
-                return []  # not known before the first step
-            named = {"z"} if hasattr(optimizer, "eval") else set()
-            near = self.NEAR**2 * size
-            self._keys[id(optimizer)] = [key for key, apart in far.items() if apart < near or key in named]
-        return self._keys[id(optimizer)]
+        if id(optimizer) in self._keys:
+            return self._keys[id(optimizer)]
+        squared_distances: dict[str, float] = defaultdict(float)
+        squared_norm = 0.0
+        for p, state in optimizer.state.items():
+            squared_norm += float(local(p.detach()).abs().square().sum())
+            for key, value in state.items():
+                if isinstance(value, Tensor) and value.shape == p.shape and value.dtype.is_floating_point:
+                    difference = local(value.detach()).to(p.device) - local(p.detach())
+                    squared_distances[key] += float(difference.abs().square().sum())
+        if not squared_norm:
+            # There is no state before the first step, so this result is not cached.
+            return []
+        is_schedule_free = hasattr(optimizer, "eval")
+        keys = []
+        for key, squared_distance in squared_distances.items():
+            is_near = squared_distance < self.NEAR**2 * squared_norm
+            if is_near or (is_schedule_free and key == "z"):
+                keys.append(key)
+        self._keys[id(optimizer)] = keys
+        return keys
 
     def has_any(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer keeps copies of the weights."""
-        return bool(self._found(optimizer))
+        return bool(self._keys_of_copies(optimizer))
 
     @contextmanager
     def following(self, engine: Engine | None = None) -> Iterator[None]:
         """Add changes of the weights within the block to their copies, unless ``engine`` syncs no parameters."""
-        syncs = engine is None or any(s.what.slot == "parameters" for s in engine.plan)
-        held = [(o, key) for o in self.optimizers for key in self._found(o)] if syncs else []
-        if not held:
+        copies = []
+        if engine is None or any(sync.what.slot == "parameters" for sync in engine.plan):
+            copies = [(optimizer, key) for optimizer in self.optimizers for key in self._keys_of_copies(optimizer)]
+        if not copies:
             yield
             return
-        before = {p: local(p.detach()).clone() for o, _ in held for p in o.state}
+        before = {p: local(p.detach()).clone() for optimizer, _ in copies for p in optimizer.state}
         yield
         with torch.no_grad():
-            for optimizer, key in held:
+            for optimizer, key in copies:
                 for p, state in optimizer.state.items():
                     if isinstance(state.get(key), Tensor):
                         copy = local(state[key].detach())
@@ -165,11 +177,13 @@ class CopiesOfWeights:
 
     def set_aside(self, optimizers: list[Optimizer]) -> dict[Optimizer, State]:
         """Give optimizers clones of their copies, and return the states that those with copies had before."""
-        own: dict[Optimizer, dict[Tensor, Any]] = {each: each.state for each in optimizers if self._found(each)}
+        own: dict[Optimizer, dict[Tensor, Any]] = {
+            each: each.state for each in optimizers if self._keys_of_copies(each)
+        }
         for optimizer, states in own.items():
             optimizer.state = defaultdict(dict, {p: dict(state) for p, state in states.items()})
             for state in optimizer.state.values():
-                state |= {key: state[key].clone() for key in self._found(optimizer) if key in state}
+                state |= {key: state[key].clone() for key in self._keys_of_copies(optimizer) if key in state}
         return own
 
     def unite(self, engine: Engine) -> Comm[dict[Optimizer, State]]:
@@ -185,26 +199,34 @@ class CopiesOfWeights:
         for optimizer in self.optimizers:
             if engine.world.size == 1 or type(optimizer).__module__.startswith(_WITHOUT_COPIES):
                 continue
-            parameters = [p for group in optimizer.param_groups for p in group["params"]]
-            found = self._found(optimizer)
-            places = [(k, key) for k, p in enumerate(parameters) for key in found if key in optimizer.state.get(p, ())]
-            digest = zlib.crc32(repr(places).encode())  # with other copies, ranks would start different all-reduces
-            high, low = yield engine.world.all_reduce_max(torch.tensor([digest, -digest], device=device), "consensus")
-            if high != -low:
+            places = list(self._copies(optimizer))
+            # Ranks with different copies would start different all-reduces, so they compare them first.
+            checksum = zlib.crc32(repr(places).encode())
+            both_signs = torch.tensor([checksum, -checksum], device=device)
+            largest, negated_smallest = yield engine.world.all_reduce_max(both_signs, "consensus")
+            if largest != -negated_smallest:
                 rank_zero_warn(
                     f"{type(optimizer).__name__}: ranks hold copies of different weights in its state, so these are not "
                     "averaged; if its eval() changes the weights, call that in on_train_end"
                 )
-            if high != -low or not places:
+                continue
+            if not places:
                 continue
             own |= self.set_aside([optimizer])
-            means: dict[Hashable, Tensor] = {
-                (k, key): local(optimizer.state[parameters[k]][key].detach()) for k, key in places
-            }
-            equal = yield from KnownMeans(engine.world).find(means, device)
-            yield from engine.mean.average([mean for place, mean in means.items() if place not in equal])
+            clones = {place: local(copy.detach()) for place, copy in self._copies(optimizer).items()}
+            equal = yield from KnownMeans(engine.world).find(clones, device)
+            yield from engine.mean.average([clone for place, clone in clones.items() if place not in equal])
         return own
 
+    def _copies(self, optimizer: Optimizer) -> dict[Hashable, Tensor]:
+        """Return the copies in an optimizer's state, by the index of their parameter and their key."""
+        keys = self._keys_of_copies(optimizer)
+        copies: dict[Hashable, Tensor] = {}
+        for index, parameter in enumerate(_parameters(optimizer)):
+            state = optimizer.state.get(parameter, {})
+            copies |= {(index, key): state[key] for key in keys if key in state}
+        return copies
 
-def _frozen(optimizer: Optimizer) -> list[Tensor]:
-    return [p for g in optimizer.param_groups for p in g["params"] if not p.requires_grad]
+
+def _parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]

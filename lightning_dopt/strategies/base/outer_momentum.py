@@ -26,8 +26,10 @@ def rounds_needed(momentum: float) -> int:
 
 def few_rounds(plan: Plan, steps: float) -> str | None:
     """Return a line of advice if a run of ``steps`` steps has some rounds, but too few for the plan's outer momentum."""
-    for sync in () if plan.fit_link else plan:
-        if sync.outer is None or sync.when.rate is None or not math.isfinite(steps):
+    if plan.fit_link or not math.isfinite(steps):
+        return None
+    for sync in plan:
+        if sync.outer is None or sync.when.rate is None:
             continue
         momentum = _momentum(sync.outer)
         active = min(steps, sync.when.ends or steps) - sync.when.begins
@@ -35,12 +37,15 @@ def few_rounds(plan: Plan, steps: float) -> str | None:
         needed = rounds_needed(momentum)
         if not 0 < rounds < needed:  # a run without any round has a warning of its own
             continue
-        advice = [f"outer momentum {MODERATE}"] if momentum > MODERATE else []
+        advice = []
+        if momentum > MODERATE:
+            advice.append(f"outer momentum {MODERATE}")
         enough = rounds_needed(min(momentum, MODERATE))
         if rounds < enough:
             advice.append(f"rounds of at most {max(1, int(active // enough))} steps")
+        unit = "round" if rounds == 1 else "rounds"
         return (
-            f"{steps:.0f} steps are {rounds} round{'s' * (rounds > 1)}, too few for outer momentum {momentum:g}, which "
+            f"{steps:.0f} steps are {rounds} {unit}, too few for outer momentum {momentum:g}, which "
             f"overshoots with fewer than about {needed}: take {' and '.join(advice)}"
         )
     return None

@@ -19,14 +19,18 @@ def in_worker(strategy: Any) -> bool:
 def adapt(strategy: Any) -> None:
     """Take the device and the world size from Ray, as ``RayDDPStrategy`` does, and pass for one in ``prepare_trainer``."""
     train = sys.modules["ray"].train
-    strategy.num_nodes, strategy.parallel_devices = 1, [train.torch.get_device()] * strategy.world_size
+    strategy.parallel_devices = [train.torch.get_device()] * strategy.world_size
+    strategy.num_nodes = 1
     train.lightning.RayDDPStrategy.register(type(strategy))
 
 
 def move_own_file(strategy: Any, path: str) -> None:
     """Move this rank's file from rank 0's path to its own: Ray merges one folder from each worker. Collective."""
     first = strategy.store.paths.here(strategy.broadcast(path))
-    rank, size = strategy.global_rank, strategy.world_size
-    for tag in replica_files.saves(first) if os.path.dirname(first) != os.path.dirname(path) else ():
+    if os.path.dirname(first) == os.path.dirname(path):
+        return
+    rank = strategy.global_rank
+    size = strategy.world_size
+    for tag in replica_files.saves(first):
         os.makedirs(replica_files.folder(path, tag), exist_ok=True)
         shutil.move(replica_files.file(first, tag, rank, size), replica_files.file(path, tag, rank, size))

@@ -199,7 +199,7 @@ class BaseStrategy(RankFiles):
         """Refuse unequal numbers of batches, warn of a run that is too short for the plan, and restore random states."""
         super().on_train_start()
         with self._name_failed_rank("comparison of loaders"):
-            refuse_unequal_loaders(self._trainer.num_training_batches, self.world_size)
+            refuse_unequal_loaders(self._trainer.num_training_batches)
         self._start_training()
         self._warn_at_start()
         self._checkpoints.resume.on_train_start(self._trainer)

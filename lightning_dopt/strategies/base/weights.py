@@ -30,24 +30,26 @@ class WeightSwap(_Swap):
 
     Args:
         engine: Has the parameters and buffers of the module.
-        means: The result of :meth:`Engine.consensus`. A lane that it has lent is not swapped.
+        means: The result of :meth:`Engine.consensus`. A lane that is given as its own mean is not swapped.
         others: Further tensors of the module, with the values to swap in.
     """
 
     def __init__(self, engine: Engine, means: list[Tensor], others: Mapping[Tensor, Tensor] | None = None) -> None:
         self.engine = engine
         lanes = engine.flat.lanes
-        self.away = [m.to(lane.live.dtype) for m, lane in zip(means, lanes, strict=False)]
+        # After the lanes, `means` may have one more entry, for the buffers.
+        self.away = [mean.to(lane.live.dtype) for mean, lane in zip(means, lanes, strict=False)]
+        """For each lane, the values that are not in the module now."""
         self.others = dict(others or {})
         self.buffers: list[Tensor] = []
         if engine.buffers.buffers:
             # unpack() writes only into the module's buffers, so the means pass through them.
-            own = [t.clone() for t in engine.buffers.buffers.values()]
+            own = [buffer.clone() for buffer in engine.buffers.buffers.values()]
             engine.buffers.lane.live.copy_(means[-1])
             engine.buffers.unpack()
-            self.buffers = [t.clone() for t in engine.buffers.buffers.values()]
-            for t, value in zip(engine.buffers.buffers.values(), own, strict=True):
-                t.copy_(value)
+            self.buffers = [buffer.clone() for buffer in engine.buffers.buffers.values()]
+            for buffer, value in zip(engine.buffers.buffers.values(), own, strict=True):
+                buffer.copy_(value)
 
     @override
     def toggle(self) -> None:
@@ -64,15 +66,19 @@ class WeightSwap(_Swap):
     @property
     def tensors(self) -> list[Tensor]:
         """The tensors of the module that a swap may overwrite."""
-        weights = list(self.engine.flat.tensors.values()) if self.lanes else []
-        return [*weights, *self.engine.buffers.buffers.values(), *self.others]
+        tensors = [*self.engine.buffers.buffers.values(), *self.others]
+        if self.lanes:
+            return [*self.engine.flat.tensors.values(), *tensors]
+        return tensors
 
     def _toggle(self) -> None:
         pairs = self.lanes
-        pairs += list(zip(self.engine.buffers.buffers.values(), self.buffers, strict=True)) if self.buffers else []
+        if self.buffers:
+            pairs += zip(self.engine.buffers.buffers.values(), self.buffers, strict=True)
         pairs += [(real(tensor.detach()), away) for tensor, away in self.others.items()]
         for live, away in pairs:
-            for here, there in in_tiles(live, away):  # no third copy of the weights
+            # Swapping in tiles avoids a third copy of the weights.
+            for here, there in in_tiles(live, away):
                 _exchange(here, there)
 
 
@@ -87,7 +93,8 @@ class LeftWeights(_Swap):
     """
 
     def __init__(self, own: Mapping[Tensor, Tensor], buffers: Mapping[Tensor, Tensor]) -> None:
-        self.own, self.buffers = dict(own), dict(buffers)
+        self.own = dict(own)
+        self.buffers = dict(buffers)
 
     @property
     def tensors(self) -> list[Tensor]:

@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -57,7 +57,8 @@ class WholeModel(BaseStrategy):
             ValueError: there is no module yet, or a training step is running.
             SyncError: some ranks have not entered the block within ``timeout``.
         """
-        module, name = self.lightning_module, f"{type(self).__name__}.whole_model()"
+        module = self.lightning_module
+        name = f"{type(self).__name__}.whole_model()"
         if module is None:
             raise RefusalError(f"{name}: the Trainer has no module yet; call it in a hook, or after fit")
         if self._trains:
@@ -69,7 +70,9 @@ class WholeModel(BaseStrategy):
         with self._name_failed_rank("whole model"), torch.no_grad():
             values = self._gather_model(torch.device(device))
         # Only rank 0's writes count.
-        before = dict(zip(values, map(_summary, values.values()), strict=True)) if self.is_global_zero else {}
+        before = {}
+        if self.is_global_zero:
+            before = {key: _summary(value) for key, value in values.items()}
         with (
             patched(self, _is_whole=True),
             patched(module, _device=torch.device(device)),
@@ -78,12 +81,12 @@ class WholeModel(BaseStrategy):
         ):
             yield module
             now = dict(tensors_of(module))
-        changed = [name for name, was in before.items() if name in now and _is_rewritten(was, _summary(now[name]))]
+        changed = [key for key, was in before.items() if key in now and _is_rewritten(was, _summary(now[key]))]
         with self._name_failed_rank("end of whole_model"), torch.no_grad():
             written = {}
-            for name in plain.broadcast(changed, 0):
-                written[name] = now[name].detach() if self.is_global_zero else values[name]
-                broadcast_into(written[name], 0)
+            for key in plain.broadcast(changed, 0):
+                written[key] = now[key].detach() if self.is_global_zero else values[key]
+                broadcast_into(written[key], 0)
             if written:
                 self._take_values(written)
 
@@ -120,8 +123,7 @@ def substituted(module: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Non
     new = {}
     for name, tensor in tensors_of(module):
         if name in values:
-            is_parameter = isinstance(tensor, nn.Parameter)
-            new[id(tensor)] = nn.Parameter(values[name], tensor.requires_grad) if is_parameter else values[name]
+            new[id(tensor)] = _of_same_kind(values[name], tensor)
     tables: list[dict[str, Tensor | None]] = [t for m in module.modules() for t in (m._parameters, m._buffers)]  # type: ignore[misc]
     places = [(table, key, old) for table in tables for key, old in table.items() if id(old) in new]
     for table, key, old in places:
@@ -136,8 +138,14 @@ def substituted(module: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Non
 def give_memory(tensor: Tensor, device: torch.device) -> None:
     """Give a parameter or buffer on the meta device uninitialized memory. It stays the same object."""
     empty = torch.empty_like(tensor, device=device)
-    is_parameter = isinstance(tensor, nn.Parameter)
-    torch.utils.swap_tensors(tensor, nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty)  # type: ignore[no-untyped-call]
+    torch.utils.swap_tensors(tensor, _of_same_kind(empty, tensor))  # type: ignore[no-untyped-call]
+
+
+def _of_same_kind(value: Tensor, original: Tensor) -> Tensor:
+    """Return a value as a parameter if it takes the place of one."""
+    if isinstance(original, nn.Parameter):
+        return nn.Parameter(value, original.requires_grad)
+    return value
 
 
 def broadcast_into(tensor: Tensor, source: int, group: dist.ProcessGroup | None = None) -> None:
@@ -169,17 +177,22 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
     Raises:
         SyncError: some have not come within ``timeout``.
     """
-    store, rank = default_store(), dist.get_rank()
+    store = default_store()
+    rank = dist.get_rank()
     late = dist.get_process_group_ranks(group or dist.group.WORLD)
     if store is None or len(late) == 1:
         return
     keys = {other: f"lightning_dopt/{what}/{late[0]}-{late[-1]}/{other}" for other in late}
-    number, began, told = 0, time.monotonic(), False
+    # Each rank counts its calls in the store. A rank is late while it has made fewer than this one.
+    calls = 0
+    began = time.monotonic()
+    told = False
     while True:
         try:
-            number = number or store.add(keys[rank], 1)
+            if not calls:
+                calls = store.add(keys[rank], 1)
             # add(0) reads a counter; get() would block until it exists.
-            late = [other for other in late if store.add(keys[other], 0) < number]
+            late = [other for other in late if store.add(keys[other], 0) < calls]
         except dist.DistError:
             raise SyncError(f"{what} on rank {rank}: rank 0 has ended without it; all ranks must call it") from None
         waited = time.monotonic() - began
@@ -195,10 +208,16 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
         time.sleep(min(0.1, 0.001 + waited / 10))
 
 
-def _summary(tensor: Tensor) -> tuple[object, int]:
-    return (tensor.shape, tensor.dtype), digests([tensor])[0]
+class _TensorSummary(NamedTuple):
+    shape: torch.Size
+    dtype: torch.dtype
+    hash: int
 
 
-def _is_rewritten(was: tuple[object, int], now: tuple[object, int]) -> bool:
+def _summary(tensor: Tensor) -> _TensorSummary:
+    return _TensorSummary(tensor.shape, tensor.dtype, digests([tensor])[0])
+
+
+def _is_rewritten(was: _TensorSummary, now: _TensorSummary) -> bool:
     """Whether a tensor has other values. One that was converted, as for an export in half precision, has not."""
-    return was[0] == now[0] and was[1] != now[1]
+    return was.shape == now.shape and was.dtype == now.dtype and was.hash != now.hash

@@ -23,7 +23,11 @@ from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 
 OnWrite = Literal["agree", "warn", "note"]
-"""Ranks agree on a write between two steps; they cannot; or the strategy has a protocol of its own and only asks."""
+"""The reaction to a write.
+
+``"agree"``: ranks restart the plan together, between two steps. ``"warn"``: they cannot agree, so the user gets a warning.
+``"note"``: the write is only recorded, for a strategy with a protocol of its own.
+"""
 
 
 class WrittenWeights(Writes):
@@ -38,23 +42,29 @@ class WrittenWeights(Writes):
 
     def __init__(self, engine: Engine, index: OptimizerIndex, on_write: OnWrite, whole_steps: bool) -> None:
         super().__init__([index.trainable[name] for name in engine.parameters], len(index.optimizers))
-        self.engine, self.on_write = engine, on_write
+        self.engine = engine
+        self.on_write = on_write
         remembers = any(runner.remembers for runner in engine.runners)
-        soon = engine.together or engine.world.leave_out is not None
-        self.can_restart = remembers and on_write == "agree" and soon
+        ranks_synchronize = engine.together or engine.world.leave_out is not None
+        self.can_restart = remembers and on_write == "agree" and ranks_synchronize
         """Whether the plan remembers weights, and ranks can agree to forget them."""
-        self._spoiler = next((repr(c) for c in engine.plan.corrections if "parameters" in c.slots), None)
-        if self._spoiler is None and remembers and not self.can_restart:
-            self._spoiler = "a plan in which ranks do not wait for each other"
-        self.active = on_write == "note" or remembers or self._spoiler is not None
+        self._obstacle = next((repr(c) for c in engine.plan.corrections if "parameters" in c.slots), None)
+        """Names the part of the plan that would mix written weights with earlier ones, if there is one."""
+        if self._obstacle is None and remembers and not self.can_restart:
+            self._obstacle = "a plan in which ranks do not wait for each other"
+        self.active = on_write == "note" or remembers or self._obstacle is not None
         """Whether the weights are watched."""
-        alone = not engine.corrections and all(runner.sync.apply.order == "atc" for runner in engine.runners)
-        self._after_backward = whole_steps and alone and all(map(updates_last, index.optimizers))
-        self._in_step = self._told = False
+        syncs_after_update = all(runner.sync.apply.order == "atc" for runner in engine.runners)
+        plan_acts_last = syncs_after_update and not engine.corrections
+        self._compares_after_backward = whole_steps and plan_acts_last and all(map(updates_last, index.optimizers))
+        """Whether only the user's code can change the weights before the optimizer's update."""
+        self._in_step = False
+        self._told = False
 
     def begin_again(self) -> None:
         """Forget the weights, because a checkpoint has replaced them together with the engine's state."""
-        self._last, self.written = None, False
+        self._last = None
+        self.written = False
 
     # ------------------------------------------------------------------ a step
 
@@ -63,17 +73,19 @@ class WrittenWeights(Writes):
         if not self.active:
             return
         if not self.has_begun and any(lane.holds for runner in self.engine.runners for lane in runner.lanes):
-            self.write()  # the run was saved between a write and the agreement on it
-        if not self._after_backward:
+            # The run was saved between a write and the agreement on it.
+            self.write()
+        if not self._compares_after_backward:
             self._begin_step()
             if not self.engine.begun:
+                # Syncs run before this forward pass.
                 self.protect()
         elif not self.has_begun and not self.engine.step:
             self.synced()
 
     def before_update(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return the closure for an optimizer's step. If possible it looks for writes, including those of the forward pass."""
-        if not (self.active and self._after_backward):
+        if not (self.active and self._compares_after_backward):
             self._begin_step()
             return closure
 
@@ -90,12 +102,12 @@ class WrittenWeights(Writes):
 
     @override
     def compare(self) -> None:
-        """See :meth:`Writes.compare`; within a step, it does nothing."""
+        """Look for writes, except within a step, where the optimizer may have changed the weights."""
         if not self.active or self._in_step:
             return
         super().compare()
-        if self._spoiler is not None and self.on_write != "note":
-            self.warn(self._spoiler, "load them before fit, or use DiLoCoStrategy")
+        if self._obstacle is not None and self.on_write != "note":
+            self.warn(self._obstacle, "load them before fit, or use DiLoCoStrategy")
 
     @override
     def stepped(self) -> None:
@@ -120,6 +132,7 @@ class WrittenWeights(Writes):
         if not (self.can_restart and self.was_written()):
             return
         if self.engine.world.size == 1:
+            # There is no other rank to agree with.
             self.restart()
             return
         for runner in self.engine.runners:
@@ -137,16 +150,17 @@ class WrittenWeights(Writes):
                 "uncompressed average, and outer momentum starts again"
             )
 
-    def warn(self, spoiler: str, advice: str) -> None:
+    def warn(self, obstacle: str, advice: str) -> None:
         """Warn once if this rank has found a write. It does not wait for the device."""
-        if self.written is not False and not self._told:  # the truth of a tensor would wait for the device
-            _later.read(torch.as_tensor(self.written), partial(self._warn, self.engine.step, spoiler, advice))
+        # The flag may be a tensor, and testing its value would wait for the device.
+        if self.written is not False and not self._told:
+            _later.read(torch.as_tensor(self.written), partial(self._warn, self.engine.step, obstacle, advice))
 
-    def _warn(self, step: int, spoiler: str, advice: str, written: list[float]) -> None:
+    def _warn(self, step: int, obstacle: str, advice: str, written: list[float]) -> None:
         if written[0] and not self._told:
             self._told = True
             warnings.warn(
-                f"step {step}: weights were written outside the optimizer, and {spoiler} mixes them with earlier ones; {advice}",
+                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier ones; {advice}",
                 stacklevel=1,
             )
 

@@ -46,12 +46,12 @@ class AnchorModel(ConsensusModel):
 
     @override
     def hide(self) -> bool:
-        """See :meth:`ConsensusModel.hide`; rounding errors do not count as written weights."""
+        """Swap the own weights back in. Rounding errors do not count as written weights."""
         assert isinstance(self.engine, ElasticEngine)
         if self.shown and self._shows_anchors:
             self.engine.flat.reclaim()
-            if self._weights() != self._shown and self._holds_anchors():
-                self._shown = self._weights()  # so that hide() does not take the rounding for a write
+            if self._present_hashes() != self._shown_hashes and self._holds_anchors():
+                self._shown_hashes = self._present_hashes()  # so that hide() does not take the rounding for a write
         return super().hide()
 
     def _holds_anchors(self) -> bool:
@@ -65,7 +65,7 @@ class AnchorModel(ConsensusModel):
 
     @override
     def leave(self) -> None:
-        self._left = swap = self.model()
+        self._final_swap = swap = self.model()
         swap.toggle()
 
 

@@ -184,7 +184,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     @override
     def set_world_ranks(self) -> None:
-        """See :class:`ReplicaStrategy`; more than one process per Trainer is refused."""
+        """Also refuse more than one process per Trainer."""
         size = self.num_nodes * self.num_processes
         if size != 1:
             raise RefusalError(
@@ -431,7 +431,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """See :class:`ReplicaStrategy`; one worker writes."""
+        """Write a checkpoint, on one worker only."""
         if self.writes:
             if self.fitting and not self.interrupted:
                 self.rounds.wait()
@@ -439,7 +439,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     @override
     def remove_checkpoint(self, filepath: Any) -> None:
-        """See :class:`ReplicaStrategy`; one worker removes."""
+        """Remove a checkpoint, on one worker only."""
         with warns_on_error(f"files of {filepath} cannot be removed"):
             if self.writes and whole_files.exists(filepath):
                 super().remove_checkpoint(filepath)

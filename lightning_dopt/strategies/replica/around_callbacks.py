@@ -17,7 +17,7 @@ class BeforeCallbacks(Callback):
 
     Args:
         strategy: Strategy of this fit.
-        gradients: Whether something is done with gradients.
+        gradients: Whether the plan has work to do after the backward pass.
     """
 
     # Lightning skips hooks that are not callable, which saves 5 us each.

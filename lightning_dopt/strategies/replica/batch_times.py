@@ -67,11 +67,12 @@ class BatchTimes:
         self._add(self._computing)
 
     def _add(self, phase: list[float]) -> None:
-        now, stalled = time.perf_counter(), self.ledger.stall_s
+        now = time.perf_counter()
+        stalled = self.ledger.stall_s
         if self._last is not None:
-            began, before = self._last
-            phase.append(max(0.0, now - began - (stalled - before)))
-            self._waiting += stalled - before
+            began, stalled_before = self._last
+            phase.append(max(0.0, now - began - (stalled - stalled_before)))
+            self._waiting += stalled - stalled_before
         self._last = (now, stalled)
 
     def row(self, neighbors: int) -> list[float]:
@@ -85,7 +86,10 @@ class BatchTimes:
         """
         loading = median(self._loading) if self._loading else 0.0
         seconds = self.ledger.waits.seconds
-        links = [(seconds.get(j, 0.0) - self._links.get(j, 0.0)) / self.batches for j in range(neighbors)]
+        links = [
+            (seconds.get(neighbor, 0.0) - self._links.get(neighbor, 0.0)) / self.batches
+            for neighbor in range(neighbors)
+        ]
         return [median(self._computing), loading, self._waiting / self.batches, *links]
 
 
@@ -128,14 +132,17 @@ class SharedTimes:
     def receive(self) -> Tensor | None:
         """Return the last window. All ranks have sent their times by now, so this does not wait."""
         pending, self._pending = self._pending, None
-        return pending.wait().cpu() if pending is not None else None
+        if pending is None:
+            return None
+        return pending.wait().cpu()
 
 
 def _send(times: BatchTimes, engine: Engine) -> Pending:
     """Start to gather the times of all ranks: the maximum of a matrix in which each rank has filled its own row."""
     world = engine.world
     # In collectives no rank waits for a single neighbor.
-    row = torch.tensor(times.row(0 if engine.together else world.size))
+    neighbors = 0 if engine.together else world.size
+    row = torch.tensor(times.row(neighbors))
     rows = torch.zeros(world.size, len(row))
     rows[world.rank] = row
     return world.all_reduce_max(rows.to(engine.flat.lanes[0].live.device), "health")
@@ -143,8 +150,11 @@ def _send(times: BatchTimes, engine: Engine) -> Pending:
 
 def from_rows(rows: Sequence[Sequence[float]]) -> dict[int, Times]:
     """Return the times of all ranks from rows that :meth:`BatchTimes.row` has made, in rank order."""
-    return {rank: Times(row[0], row[1], row[2], _links(row[3:])) for rank, row in enumerate(rows)}
+    times = {}
+    for rank, (computing, loading, waiting, *links) in enumerate(rows):
+        times[rank] = Times(computing, loading, waiting, _links(links))
+    return times
 
 
 def _links(row: Sequence[float]) -> dict[int, float]:
-    return {j: seconds for j, seconds in enumerate(row) if seconds > 0.0}
+    return {neighbor: seconds for neighbor, seconds in enumerate(row) if seconds > 0.0}

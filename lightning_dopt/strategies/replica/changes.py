@@ -50,7 +50,7 @@ class Changes:
             ValueError: ranks train different parameters.
         """
         trainable = [name for name, p in self.module.named_parameters() if p.requires_grad]
-        refuse_unequal_names(trainable, driver.trainer.world_size)
+        refuse_unequal_names(trainable)
         old = driver.engine
         # This waits for messages in flight, which the new engine would not know.
         old.run(old.restart())

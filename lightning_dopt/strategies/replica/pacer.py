@@ -14,7 +14,7 @@ from lightning_dopt.checkpoints.format import stamp
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import LightningModule, Trainer
+from lightning_dopt.lightning import LightningModule
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.pace import LocalSteps, Turns
 
@@ -53,7 +53,8 @@ class Pacer:
     """
 
     def __init__(self, pace: LocalSteps, engine: Engine) -> None:
-        self.pace, self.engine = pace, engine
+        self.pace = pace
+        self.engine = engine
         self.round_steps = pace.steps
         """Steps that this rank takes in this round."""
         if pace.dynamic and pace.speeds is not None:
@@ -61,9 +62,14 @@ class Pacer:
         self.taken = 0
         """Optimizer steps that this rank has taken."""
         self._turns = Turns(pace.steps)
-        self._speed, self._seconds, self._steps = 1.0, 0.0, 0
+        self._speed = 1.0
+        """Steps per second in the last round."""
+        self._seconds = 0.0
+        self._steps = 0
         self._since: tuple[float, float] | None = None
+        """The time at which the clock was started, and the seconds that this rank had waited by then."""
         self._pending: tuple[float, Pending] | None = None
+        """The speed that this rank has sent last, and the all-reduce that finds the largest one."""
 
     @property
     def takes_part(self) -> bool:
@@ -96,19 +102,23 @@ class Pacer:
 
     def agree(self) -> Comm[None]:
         """At the end of a round, find out how many steps this rank takes in the next one. Call it after each step."""
-        if self.engine.step % self.pace.steps or not self.pace.dynamic:
+        round_ends = self.engine.step % self.pace.steps == 0
+        if not round_ends or not self.pace.dynamic:
             return
         if self._seconds > 0.0:
             self._speed = self._steps / self._seconds
-        self._seconds, self._steps = 0.0, 0
-        world, device = self.engine.world, self.engine.flat.lanes[0].live.device
+        self._seconds = 0.0
+        self._steps = 0
+        world = self.engine.world
+        device = self.engine.flat.lanes[0].live.device
         earlier = self._pending
         own = torch.tensor([self._speed], dtype=torch.float64, device=device)
         self._pending = (self._speed, world.all_reduce_max(own, "pace"))
         due = earlier if self.engine.plan.overlaps else self._pending
         if due is not None:
             speed, pending = due
-            self.round_steps = self.pace.of(speed, float((yield pending).item()))
+            fastest = yield pending
+            self.round_steps = self.pace.of(speed, float(fastest.item()))
 
     def state_dict(self) -> dict[str, Any]:
         """The state in the middle of a round."""
@@ -124,11 +134,12 @@ class Pacer:
         state = migrated("pace", state)
         if difference(state["identity"]["pace"], self.pace, "pace"):
             raise RefusalError(f"pace={self.pace!r}: the checkpoint was written with {state['pace']}")
-        self.round_steps, self.taken = int(state["round_steps"]), int(state["taken"])
+        self.round_steps = int(state["round_steps"])
+        self.taken = int(state["taken"])
         self._turns.load_state_dict(state["turns"])
 
 
-def check_trainer(pace: LocalSteps, module: LightningModule, trainer: Trainer) -> None:
+def check_module(pace: LocalSteps, module: LightningModule) -> None:
     """Refuse a module with steps that cannot be skipped.
 
     Raises:

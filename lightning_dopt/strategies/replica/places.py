@@ -17,6 +17,7 @@ class Place(IntEnum):
     EPOCH = 2
     END = 3
     ALONE = 4
+    """Between two syncs, where a rank agrees only because it has got a signal."""
 
     def at(self, step: int) -> int:
         """This place after ``step`` optimizer steps, as one number."""
@@ -49,12 +50,13 @@ def refuse_places(places: Sequence[int]) -> None:
     """
     if len(set(places)) == 1:
         return
-    ranks: dict[int, list[int]] = {}
+    ranks_at: dict[int, list[int]] = {}
     for rank, place in enumerate(places):
-        ranks.setdefault(place, []).append(rank)
-    texts = [
-        f"rank(s) {', '.join(map(str, r))} {_WORDS[Place.of(p)]} after {p // _KINDS} steps" for p, r in ranks.items()
-    ]
+        ranks_at.setdefault(place, []).append(rank)
+    texts = []
+    for place, ranks in ranks_at.items():
+        steps = place // _KINDS
+        texts.append(f"rank(s) {', '.join(map(str, ranks))} {_WORDS[Place.of(place)]} after {steps} steps")
     raise SyncError(
         f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {HOST_AND_JOIN}"
     )

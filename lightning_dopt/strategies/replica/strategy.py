@@ -53,7 +53,7 @@ from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import Evaluation
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
-from lightning_dopt.strategies.replica.pacer import Pacer, check_pace, check_trainer, skipped_loss
+from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
 from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.sync.pace import LocalSteps
 
@@ -280,7 +280,7 @@ class ReplicaStrategy(Collectives):
         assert self._changes is not None
         self._begun = False
         if self.pace is not None:
-            check_trainer(self.pace, module, trainer)
+            check_module(self.pace, module)
             self.pacer = Pacer(self.pace, self.driver.engine)
         if self.leave_out:
             check_late_steps(self.leave_out, module, trainer)
@@ -331,8 +331,7 @@ class ReplicaStrategy(Collectives):
 
     def _is_last_step(self) -> bool:
         """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
-        trainer = self._trainer
-        return 0 < trainer.max_steps <= trainer.global_step or TrainerLoop(trainer).in_last_batch
+        return TrainerLoop(self._trainer).at_planned_end
 
     @property
     def _on_write(self) -> OnWrite:

@@ -437,7 +437,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """See ``ModelParallelStrategy``; the mean of all nodes if they differ, and nothing in a failed run."""
+        """Return the weights: the mean of all nodes if they differ, and nothing in a failed run."""
         self._refuse_within_whole_model()
         if self.interrupted:
             return {}
@@ -449,7 +449,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """See ``ModelParallelStrategy``; nothing in a failed run."""
+        """Return the state of an optimizer, or nothing in a failed run."""
         if self.interrupted:
             return {}
         self._count_gathered(value for state in optimizer.state.values() for value in state.values())
@@ -463,7 +463,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:  # type: ignore[override]
-        """See ``ModelParallelStrategy``; also restores the number of steps and bytes, and this rank's own state."""
+        """Also restore the number of steps and bytes, and this rank's own state."""
         self._checkpoints.weights_only = weights_only
         options = {} if weights_only is None else {"weights_only": weights_only}  # Lightning 2.6 has added it
         checkpoint = super().load_checkpoint(checkpoint_path, **options)

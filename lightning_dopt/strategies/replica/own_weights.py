@@ -1,0 +1,70 @@
+"""Put a replica's own weights into a checkpoint of the consensus model, after the user's hooks have edited that checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any
+
+from torch import Tensor
+
+from lightning_dopt.checkpoints import tensors
+from lightning_dopt.engine.equal import digests
+
+State = dict[str, Any]
+Origins = dict[Hashable, str]
+"""The name in the module of each weight in a checkpoint, by its :func:`~lightning_dopt.checkpoints.tensors.place`."""
+
+
+def find_origins(checkpoint: State, given: State) -> Origins:
+    """Find out which weight of the module each weight in a checkpoint is: hooks may have renamed or copied it.
+
+    Args:
+        checkpoint: As the hooks have left it.
+        given: The state dict that they were given.
+    """
+    weights = {name: value for name, value in given.items() if isinstance(value, Tensor)}
+    # WeightAveraging (since Lightning 2.6) moves the model to another key.
+    model: Any = checkpoint.get("current_model_state", checkpoint["state_dict"])
+
+    # A weight that was not copied is known by its memory.
+    origins = {tensors.place(value): name for name, value in weights.items()}
+
+    # A copy is known by its name.
+    saved = {name: value for name, value in model.items() if isinstance(value, Tensor)}
+    copies = {name: value for name, value in saved.items() if tensors.place(value) not in origins}
+    origins |= {tensors.place(value): name for name, value in copies.items() if name in weights}
+
+    # A renamed copy is known by its value.
+    renamed = [value for name, value in copies.items() if name not in weights]
+    if renamed:
+        matched = {origins.get(tensors.place(value)) for _, value in tensors.found(model)}
+        unmatched = {name: value for name, value in weights.items() if name not in matched}
+        origins |= _match_by_value(renamed, unmatched)
+    return origins
+
+
+def _match_by_value(copies: list[Tensor], weights: dict[str, Tensor]) -> Origins:
+    """Pair copies with equal weights. Several with the same value are paired in their order."""
+    if not weights:
+        return {}
+    names_by_hash: dict[int, list[str]] = {}
+    for name, key in zip(weights, digests(weights.values()), strict=True):
+        names_by_hash.setdefault(key, []).append(name)
+    origins = {}
+    for copy, key in zip(copies, digests(copies), strict=True):
+        if names_by_hash.get(key):
+            origins[tensors.place(copy)] = names_by_hash[key].pop(0)
+    return origins
+
+
+def with_own_weights(checkpoint: State, origins: Origins, own: State) -> State:
+    """Return a copy of a checkpoint with a replica's own weights; what hooks have added or converted stays as it is."""
+
+    def own_version(_: tensors.Path, value: Tensor) -> Tensor:
+        name = origins.get(tensors.place(value), "")
+        weight = own.get(name)
+        if isinstance(weight, Tensor) and weight.shape == value.shape and weight.dtype == value.dtype:
+            return weight
+        return value
+
+    return dict(tensors.replaced(checkpoint, own_version))
