@@ -10,6 +10,7 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
+from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.errors import as_refusal
 
 _WINDOW, _WINDOWS = 2**20, 16
@@ -23,6 +24,7 @@ def uncached(path: str | os.PathLike[str]) -> tuple[Any, str]:
     return fs, inner
 
 
+@refusing_os_errors()
 def info(path: str | os.PathLike[str]) -> dict[str, Any] | None:
     """Return the metadata of a file or folder; ``None`` if there is none. Unlike in fsspec, a refusal is an error."""
     fs, inner = uncached(path)
@@ -68,6 +70,7 @@ def remove(address: str) -> None:
         fs.rm(inner)
 
 
+@refusing_os_errors()
 def is_whole(address: str) -> bool:
     """Whether there is a file of ``torch.save`` that has its end."""
     found, (fs, inner) = info(address), uncached(address)

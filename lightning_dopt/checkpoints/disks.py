@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 import fsspec
 import torch
 
+from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
@@ -65,18 +66,22 @@ class Disks:
             kind: The error of the ranks on which ``action`` has not failed.
 
         Raises:
-            Exception: on all ranks, if ``action`` has failed on one.
+            Exception: on all ranks, if ``action`` has failed on one. An error of the disk is a refusal. Any other error passes
+                unchanged on its own rank, so that a bug keeps its traceback. The other ranks raise a refusal that names the node.
         """
         try:
-            result = action()
+            with refusing_os_errors():
+                result = action()
         except Exception as error:
             line = f"{what} on {self.node}: {first_line(error)}"
-            self.gather(line)  # the other ranks wait in the gather below
+            # The other ranks wait in the gather below.
+            self.gather(line)
             if isinstance(error, OSError) and error.errno is not None:
                 raise as_refusal(OSError(error.errno, line)) from error
             raise
-        for failure in filter(None, self.gather("").values()):
-            raise kind(failure)
+        for failure in self.gather("").values():
+            if failure:
+                raise as_refusal(kind(failure))
         return result
 
     def with_files(

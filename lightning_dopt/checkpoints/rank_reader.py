@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
+from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.checkpoints.own_paths import OwnPaths
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
@@ -325,6 +326,7 @@ def _attempt(path: Any, read: Read, disks: Disks) -> tuple[State | None, str]:
         return None, str(error)
 
 
+@refusing_os_errors()
 def _readable(path: Any, read: Read, disks: Disks) -> State:
     try:
         with replica_files.local(path) as place:

@@ -18,6 +18,7 @@ from lightning_dopt.checkpoints.resumable_loader import (
     is_stateful,
 )
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.errors import as_refusal
 from lightning_dopt.lightning import Trainer, TrainerFn
 
 SECRET = "secret"
@@ -152,9 +153,8 @@ class ExactResume:
         self._epoch, self._starts = (state["epoch"], dict(state["starts"])) if same_epoch else (None, {})
         loaders = _stateful(trainer)
         if again and len(loaders) != len(state["loaders"]):
-            raise RuntimeError(
-                f"{len(loaders)} training loaders can be resumed, but the checkpoint was saved with {len(state['loaders'])}"
-            )
+            message = f"{len(loaders)} training loaders can be resumed, but the checkpoint was saved with {len(state['loaders'])}"
+            raise as_refusal(RuntimeError(message))
         for loader, saved in zip(loaders, state["loaders"], strict=False):  # a tuner saves before there are any
             if type(loader) is ResumableLoader:
                 loader.restart()
@@ -197,10 +197,11 @@ def _repeat(trainer: Trainer, batches: int) -> None:
         try:
             loops.next_of_passes(trainer)
         except StopIteration:
-            raise RuntimeError(
+            message = (
                 f"the training data ended after {done} batches, but the checkpoint was saved after {batches} of its epoch:"
                 " resume with the same data, batch size and number of processes"
-            ) from None
+            )
+            raise as_refusal(RuntimeError(message)) from None
     repeated = zip(loops.passes(trainer), passes, strict=True)
     loops.set_passes(trainer, [new if isinstance(new, LoaderPass) else old for new, old in repeated])
 

@@ -19,6 +19,7 @@ from fsspec.core import url_to_fs
 
 from lightning_dopt.checkpoints import addresses, whole_files
 from lightning_dopt.checkpoints.disks import Disks
+from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.errors import RefusalError, as_refusal
 
 State = dict[str, Any]
@@ -28,6 +29,7 @@ META = "meta.pt"
 _INDEX = ".metadata"
 
 
+@refusing_os_errors()
 def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, write: Callable[[str], None]) -> None:
     """Write a checkpoint under a temporary name, and put it in place on every disk when all ranks have finished. Collective.
 
@@ -185,6 +187,7 @@ def read_head(path: str, weights_only: bool | None) -> State:
     return torch.load(file, map_location="cpu", mmap=file == path, weights_only=bool(weights_only))
 
 
+@refusing_os_errors()
 def load(
     disks: Disks, path: str, leader: bool, current: bool, sums: dict[str, int] | None, read: Callable[[str], State]
 ) -> State:

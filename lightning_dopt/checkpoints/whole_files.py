@@ -18,6 +18,7 @@ import torch
 from typing_extensions import override
 
 from lightning_dopt.checkpoints import addresses
+from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 
@@ -38,6 +39,7 @@ class WholeFiles(TorchCheckpointIO):
     """
 
     @override
+    @refusing_os_errors()
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
         """Write a file. A function as ``storage_options`` runs in place of that, in the thread of a plugin around this one.
 
@@ -59,6 +61,7 @@ class WholeFiles(TorchCheckpointIO):
                     replace(path, lambda part: addresses.upload(file, part))
 
     @override
+    @refusing_os_errors()
     def load_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Read a file.
 
@@ -100,6 +103,7 @@ class Witness:
     def __init__(self) -> None:
         self._at_paths = False
 
+    @refusing_os_errors()
     def watch(self, io: CheckpointIO, path: Any, write: Callable[[], None]) -> None:
         """Call ``write``, which lets ``io`` write to ``path``.
 
@@ -136,6 +140,7 @@ def finish(io: CheckpointIO) -> None:
         AsyncCheckpointIO.__init__(io, direct(io))  # type: ignore[arg-type]  # Lightning 2.4 starts no new thread
 
 
+@refusing_os_errors()
 def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
     """Replace a file atomically: ``write`` creates it under a temporary name, then it is renamed.
 
@@ -179,6 +184,7 @@ def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Itera
     to_disk(folder)  # makes the new name durable
 
 
+@refusing_os_errors()
 def exchange(part: str, path: str | os.PathLike[str]) -> None:
     """Replace the file or folder at ``path`` by a complete one, and then remove the old one.
 
@@ -221,6 +227,7 @@ def latest(path: Any) -> Any:
     return before if not os.path.exists(real(path)) and os.path.exists(before) else path
 
 
+@refusing_os_errors()
 def remove(path: str) -> None:
     """Remove a file or a folder, if it exists."""
     if os.path.isdir(path):
@@ -229,6 +236,7 @@ def remove(path: str) -> None:
         os.remove(path)
 
 
+@refusing_os_errors()
 def to_disk(path: str | os.PathLike[str]) -> None:
     """Write a file, or the names in a folder, from the system's cache to the disk."""
     windows = sys.platform == "win32"  # which opens no folders, and syncs only what is open for writing
@@ -244,6 +252,7 @@ def to_disk(path: str | os.PathLike[str]) -> None:
         os.close(descriptor)
 
 
+@refusing_os_errors()
 def refuse_changed(path: str | os.PathLike[str]) -> None:
     """Compare the checksums in a file, which torch writes but does not read.
 
@@ -304,6 +313,7 @@ def touch(path: str) -> None:
     fs.pipe_file(inner, b"")
 
 
+@refusing_os_errors()
 def names(folder: str | os.PathLike[str]) -> list[str]:
     """The names in a folder at a path or address; none if there is no such folder."""
     fs, inner = addresses.uncached(folder)
@@ -334,6 +344,7 @@ def discard_if_empty(folder: str) -> None:
             fs.rmdir(inner)
 
 
+@refusing_os_errors()
 def download(address: str, path: str) -> str:
     """Copy a file from an address to a local path, and return this path."""
     fs, inner = addresses.uncached(addresses.surviving(address))
