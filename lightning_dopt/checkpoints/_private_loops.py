@@ -24,13 +24,15 @@ def set_sampler_epoch(loader: object, epoch: int) -> None:
 def training_loaders(trainer: Trainer) -> list[Any] | None:
     """The training loaders in order; ``None`` before they are created (a tuner saves then) and after ``fit``."""
     combined: CombinedLoader | None = trainer.fit_loop._combined_loader
-    return None if combined is None else combined.flattened
+    if combined is None:
+        return None
+    return combined.flattened
 
 
 def first_batch(trainer: Trainer, device: Any) -> Any:
     """The first training batch on a device, from a loader of its own, before any loader of the Trainer exists."""
     loaders = trainer.fit_loop._data_source.dataloader()
-    batch = next(iter(CombinedLoader(loaders, "max_size_cycle")))[0]
+    batch, _, _ = next(iter(CombinedLoader(loaders, "max_size_cycle")))
     batch = trainer.lightning_module._on_before_batch_transfer(batch)
     return trainer.strategy.batch_to_device(batch, device)
 
@@ -43,7 +45,8 @@ def validation_seconds(trainer: Trainer) -> float | None:
 def save_intervals(saver: Any) -> tuple[int, float]:
     """The steps and the seconds between two saves of a ``ModelCheckpoint``; 0 where it does not count them."""
     interval = saver._train_time_interval
-    return saver._every_n_train_steps, interval.total_seconds() if interval else 0.0
+    seconds = interval.total_seconds() if interval else 0.0
+    return saver._every_n_train_steps, seconds
 
 
 def begin_pass(trainer: Trainer) -> None:
@@ -94,7 +97,9 @@ def _mode(trainer: Trainer) -> Any:
 def fetched(trainer: Trainer) -> int | None:
     """The number of combined batches fetched in this epoch; ``None`` outside a pass."""
     combined = trainer.fit_loop._combined_loader
-    return None if combined is None or combined._iterator is None else combined._iterator._idx
+    if combined is None or combined._iterator is None:
+        return None
+    return combined._iterator._idx
 
 
 def ahead(trainer: Trainer) -> int:
@@ -141,11 +146,13 @@ def has_stages(trainer: Trainer) -> bool:
 def validation_due(trainer: Trainer) -> Iterator[None]:
     """Within the block, checkpoints count as saved during the next validation, so that a resumed run repeats it."""
     counts: Any = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total
-    counts.ready, counts.started = counts.ready + 1, counts.started + 1
+    counts.ready += 1
+    counts.started += 1
     try:
         yield
     finally:
-        counts.ready, counts.started = counts.ready - 1, counts.started - 1
+        counts.ready -= 1
+        counts.started -= 1
 
 
 def validation_unfinished(trainer: Trainer) -> bool:

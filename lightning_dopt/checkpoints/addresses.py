@@ -13,12 +13,13 @@ from fsspec.core import url_to_fs
 from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.errors import as_refusal
 
-_WINDOW, _WINDOWS = 2**20, 16
-"""A larger file than this many windows is compared in as many, evenly spaced. The last has the checksums that torch writes."""
+_WINDOW = 2**20
+_WINDOWS = 16
+"""A large file is compared in this many evenly spaced windows of ``_WINDOW`` bytes. The last one has torch's checksums."""
 
 
 def uncached(path: str | os.PathLike[str]) -> tuple[Any, str]:
-    """The file system of a path, without the listings that it remembers: other ranks change the same folders."""
+    """Return the file system of a path, and the path within it. Cached listings are dropped, since other ranks write there."""
     fs, inner = url_to_fs(str(path))
     fs.invalidate_cache()
     return fs, inner
@@ -26,7 +27,7 @@ def uncached(path: str | os.PathLike[str]) -> tuple[Any, str]:
 
 @refusing_os_errors()
 def info(path: str | os.PathLike[str]) -> dict[str, Any] | None:
-    """Return the metadata of a file or folder; ``None`` if there is none. Unlike in fsspec, a refusal is an error."""
+    """Return the metadata of a file or folder; ``None`` if there is none. Unlike in fsspec, denied access is an error."""
     fs, inner = uncached(path)
     try:
         return dict(fs.info(inner))
@@ -35,13 +36,14 @@ def info(path: str | os.PathLike[str]) -> dict[str, Any] | None:
 
 
 def upload(file: str, address: str) -> None:
-    """Copy a local file to an address at which nothing of value is.
+    """Copy a local file to an address. This is not atomic, so nothing of value may be there.
 
     Raises:
         OSError: the file is not at its target afterwards.
     """
     fs, inner = uncached(address)
-    with suppress(OSError):  # keys need not be allowed to create their bucket; the upload tells of a missing folder
+    # The credentials may not allow creating a bucket. If the folder is really missing, the upload fails.
+    with suppress(OSError):
         fs.makedirs(inner.rpartition("/")[0], exist_ok=True)
     fs.put_file(file, inner)
     _verify(address, _signature(file))
@@ -53,13 +55,15 @@ def copy(source: str, address: str) -> None:
     Raises:
         OSError: the file is not at its target afterwards.
     """
-    expected, (fs, inner) = _signature(source), uncached(address)
+    expected = _signature(source)
+    fs, inner = uncached(address)
     if expected is None:
         raise as_refusal(OSError(f"{source} was written without an error, but is not there"))
+    _, inner_source = url_to_fs(source)
     try:
-        fs.cp_file(url_to_fs(source)[1], inner)
+        fs.cp_file(inner_source, inner)
     except NotImplementedError:
-        fs.mv(url_to_fs(source)[1], inner)
+        fs.mv(inner_source, inner)
     _verify(address, expected)
 
 
@@ -72,8 +76,9 @@ def remove(address: str) -> None:
 
 @refusing_os_errors()
 def is_whole(address: str) -> bool:
-    """Whether there is a file of ``torch.save`` that has its end."""
-    found, (fs, inner) = info(address), uncached(address)
+    """Return whether a file of ``torch.save`` is at an address, and is not cut short."""
+    found = info(address)
+    fs, inner = uncached(address)
     if found is None or found["type"] != "file":
         return False
     with fs.open(inner, "rb") as file:
@@ -81,10 +86,14 @@ def is_whole(address: str) -> bool:
 
 
 def surviving(address: str) -> str:
-    """``address``, or its successor if that is complete and was cut short on its way there."""
+    """Return the address to read: ``address``, or its complete ``.part`` file if the copy from there was interrupted."""
+    # Nothing is saved over HTTP.
+    if address.startswith(("http://", "https://")) or is_whole(address):
+        return address
     part = f"{address}.part"
-    stays = address.startswith(("http://", "https://")) or is_whole(address)  # nothing is saved over HTTP
-    return address if stays or not is_whole(part) else part
+    if is_whole(part):
+        return part
+    return address
 
 
 def _verify(address: str, expected: tuple[int, bytes] | None) -> None:
@@ -93,11 +102,17 @@ def _verify(address: str, expected: tuple[int, bytes] | None) -> None:
 
 
 def _signature(path: str) -> tuple[int, bytes] | None:
-    found, (fs, inner) = info(path), uncached(path)
+    """Return the size and a hash of a file; ``None`` if it does not exist."""
+    found = info(path)
+    fs, inner = uncached(path)
     if found is None:
         return None
-    size, digest = int(found["size"]), hashlib.sha256()
-    starts = [k * (size - _WINDOW) // (_WINDOWS - 1) for k in range(_WINDOWS)]
-    for start, stop in [(start, start + _WINDOW) for start in starts] if size > _WINDOW * _WINDOWS else [(None, None)]:
-        digest.update(fs.cat_file(inner, start=start, end=stop))
-    return size, digest.digest()
+    size = int(found["size"])
+    hashed = hashlib.sha256()
+    if size <= _WINDOW * _WINDOWS:
+        hashed.update(fs.cat_file(inner, start=None, end=None))
+    else:
+        for window in range(_WINDOWS):
+            start = window * (size - _WINDOW) // (_WINDOWS - 1)
+            hashed.update(fs.cat_file(inner, start=start, end=start + _WINDOW))
+    return size, hashed.digest()

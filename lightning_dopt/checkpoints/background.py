@@ -30,7 +30,8 @@ class Background:
     """
 
     def __init__(self, io: CheckpointIO, interrupted: Callable[[], bool]) -> None:
-        self.io, self._interrupted = io, interrupted
+        self.io = io
+        self._interrupted = interrupted
         self._store: Any = default_store()
         self._failed = False
 
@@ -67,22 +68,26 @@ class Background:
     def after(self, tag: str, ranks: Sequence[int], write: Callable[[], None]) -> None:
         """Write the main file when these ranks have written theirs."""
 
-        def last() -> None:
-            deadline = time.monotonic() + _TIMEOUT
-            for rank in ranks:
-                while not self._store.check([_key(tag, rank)]):  # get() would block the store for the other threads
-                    if self._interrupted():
-                        deadline = min(deadline, time.monotonic() + _GRACE)
-                    if time.monotonic() > deadline:
-                        raise as_refusal(
-                            TimeoutError(f"rank {rank} has not written its file of {tag}; the checkpoint before stays")
-                        )
-                    time.sleep(0.02)
-                if (outcome := self._store.get(_key(tag, rank)).decode()) != _WRITTEN:
-                    raise as_refusal(OSError(outcome))
+        def wait_and_write() -> None:
+            self._wait_for_files(tag, ranks)
             write()
 
-        self.run(last)
+        self.run(wait_and_write)
+
+    def _wait_for_files(self, tag: str, ranks: Sequence[int]) -> None:
+        deadline = time.monotonic() + _TIMEOUT
+        for rank in ranks:
+            # Waiting in get() would block the store for the other threads.
+            while not self._store.check([_key(tag, rank)]):
+                if self._interrupted():
+                    deadline = min(deadline, time.monotonic() + _GRACE)
+                if time.monotonic() > deadline:
+                    message = f"rank {rank} has not written its file of {tag}; the checkpoint before stays"
+                    raise as_refusal(TimeoutError(message))
+                time.sleep(0.02)
+            outcome = self._store.get(_key(tag, rank)).decode()
+            if outcome != _WRITTEN:
+                raise as_refusal(OSError(outcome))
 
 
 def _key(tag: str, rank: int) -> str:

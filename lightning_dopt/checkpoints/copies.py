@@ -23,11 +23,15 @@ def snapshot(value: Any) -> Any:
 
 
 def _clone(device: str | None, tensor: Tensor) -> Tensor:
-    return tensor.detach().clone() if device is None else tensor.detach().to(device, copy=True)
+    if device is None:
+        return tensor.detach().clone()
+    return tensor.detach().to(device, copy=True)
 
 
 def _rebuilt(value: Any, make: Callable[[Any, dict[Any, Any]], Any]) -> Any:
     """Copy all dictionaries and lists; ``make`` takes a dictionary and its new entries."""
     if isinstance(value, dict):
         return make(value, {key: _rebuilt(entry, make) for key, entry in value.items()})
-    return [_rebuilt(entry, make) for entry in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_rebuilt(entry, make) for entry in value]
+    return value

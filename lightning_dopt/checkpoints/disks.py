@@ -6,7 +6,7 @@ import os
 import socket
 import tempfile
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import fsspec
 import torch
@@ -17,6 +17,7 @@ from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
 
 T = TypeVar("T")
+Record = TypeVar("Record", bound=tuple)
 
 _PART = 2**24
 """Bytes of a file that are sent at a time."""
@@ -37,6 +38,22 @@ class Ranks(Protocol):
         """Return the values of all ranks that have not failed, by rank. Collective."""
 
 
+class _Inventory(NamedTuple):
+    """The names of the files that one rank has, and of those that it needs from others."""
+
+    node: int
+    has: list[str]
+    lacks: list[str]
+
+
+class _FileRoute(NamedTuple):
+    """A file that one rank sends to another."""
+
+    name: str
+    source: int
+    target: int
+
+
 class Disks:
     """Runs file operations on all ranks, so that all succeed or all raise.
 
@@ -46,7 +63,8 @@ class Disks:
     """
 
     def __init__(self, ranks: Ranks, together: bool) -> None:
-        self.ranks, self.together = ranks, together
+        self.ranks = ranks
+        self.together = together
 
     @property
     def node(self) -> str:
@@ -55,7 +73,18 @@ class Disks:
 
     def gather(self, value: T) -> dict[int, T]:
         """Return the values of all ranks, by rank. Collective."""
-        return self.ranks.gather(value) if self.together else {self.ranks.global_rank: value}
+        if not self.together:
+            return {self.ranks.global_rank: value}
+        return self.ranks.gather(value)
+
+    def gather_records(self, record: Record) -> dict[int, Record]:
+        """Like :meth:`gather` for a named tuple, which is no plain data and travels as an ordinary one."""
+        return {rank: type(record)(*fields) for rank, fields in self.gather(tuple(record)).items()}
+
+    def from_first(self, value: T) -> T:
+        """Return the value of the lowest rank that takes part. Collective."""
+        values = self.gather(value)
+        return values[min(values)]
 
     def agreed(self, what: str, action: Callable[[], T], kind: type[Exception] = OSError) -> T:
         """Run ``action`` on every rank, and wait for all. Collective.
@@ -97,31 +126,35 @@ class Disks:
             need: Names of the files that it needs; some rank must have each.
             use: Takes paths by name. They are valid until it returns.
         """
-        rank, node = self.ranks.global_rank, self.ranks.node_rank
+        rank = self.ranks.global_rank
+        node = self.ranks.node_rank
         lacking = [name for name in need if name not in have]
-        routes = _routes(self.gather((node, list(have), lacking)))
+        routes = _routes(self.gather_records(_Inventory(node, list(have), lacking)))
         paths = {name: have[name] for name in need if name in have}
         if not routes:
             return use(paths)
         with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
             received = self.agreed(what, lambda: _transfer(routes, rank, have, folder))
-            for other, theirs in self.gather((node, received)).values():
-                paths |= {name: theirs[name] for name in lacking if other == node and name in theirs}
-            return self.agreed(what, lambda: use(paths), RefusalError)  # also keeps the folder until all have read
+            for their_node, their_paths in self.gather((node, received)).values():
+                if their_node == node:
+                    paths |= {name: their_paths[name] for name in lacking if name in their_paths}
+            # The agreement also keeps the folder until all ranks of this node have read from it.
+            return self.agreed(what, lambda: use(paths), RefusalError)
 
 
-def _routes(ranks: Mapping[int, tuple[int, list[str], list[str]]]) -> list[tuple[str, int, int]]:
-    """Name, source and target of each transfer, from each rank's node and the names that it has and lacks."""
-    routes: dict[tuple[str, int], tuple[str, int, int]] = {}
-    for target, (node, _, lacking) in sorted(ranks.items()):
-        for name in lacking:
-            # A rank of the same node first.
-            holders = [(other != node, rank) for rank, (other, names, _) in ranks.items() if name in names]
-            routes.setdefault((name, node), (name, min(holders)[1], target))
+def _routes(inventories: Mapping[int, _Inventory]) -> list[_FileRoute]:
+    """Plan one transfer for each file that a node lacks. All ranks compute the same list."""
+    routes: dict[tuple[str, int], _FileRoute] = {}
+    for target, inventory in sorted(inventories.items()):
+        for name in inventory.lacks:
+            sources = [rank for rank, theirs in inventories.items() if name in theirs.has]
+            on_same_node = [rank for rank in sources if inventories[rank].node == inventory.node]
+            source = min(on_same_node or sources)
+            routes.setdefault((name, inventory.node), _FileRoute(name, source, target))
     return list(routes.values())
 
 
-def _transfer(routes: list[tuple[str, int, int]], rank: int, have: Mapping[str, str], folder: str) -> dict[str, str]:
+def _transfer(routes: list[_FileRoute], rank: int, have: Mapping[str, str], folder: str) -> dict[str, str]:
     """Take this rank's part in all transfers, and return the paths of what it has received.
 
     An error of a disk is raised after the last transfer, so that no other rank waits for this one.

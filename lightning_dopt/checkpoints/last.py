@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Any
+from typing import Any, NamedTuple
 
 from fsspec.core import url_to_fs
 
@@ -15,43 +15,70 @@ from lightning_dopt.errors import as_refusal
 from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
 
 
+class _LastReport(NamedTuple):
+    """The result of one rank's search for the checkpoint to resume from."""
+
+    path: str | None
+    parts: dict[str, str]
+    """The result of :func:`_parts_of_last`."""
+    node: str
+
+
 def last_at_address(trainer: Any) -> str | None:
     """The newest last checkpoint, if a callback saves to an fsspec address; Lightning would look on the local disk."""
     savers = _savers(trainer)
     if all(whole_files.is_local(folder) for _, folder in savers):
         return None
-    found = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
+    found = _saved_on_exception(trainer)
     for saver, folder in savers:
-        names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}  # listings may lag
-        found += [os.path.join(folder, name) for name in names if re.fullmatch(_last(saver), name)]
-    return max(filter(_is_checkpoint, found), key=_modified, default=None)
+        # The listing of a bucket may lag, so the usual name is tried in any case.
+        names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}
+        found += [os.path.join(folder, name) for name in names if re.fullmatch(_pattern_of_last(saver), name)]
+    return _newest(found)
 
 
-def _nearest(trainer: Any) -> str | None:
+def _newest_of_any_name(trainer: Any) -> str | None:
     """The newest checkpoint of any name in the callbacks' folders, or else in those of the logger's earlier versions."""
     savers = [(saver, folder) for saver, folder in _savers(trainer) if not saver.save_weights_only]
-    earlier = [  # a logger counts its version up at each start
-        (saver, f"{match[1]}{number}{match[3]}")
-        for saver, folder in savers
-        if (match := re.fullmatch(r"(.*version_)(\d+)(.checkpoints)", folder))
-        for number in reversed(range(int(match[2])))
-    ]
-    for folders in (savers, *([pair] for pair in earlier)):
-        found = [
-            os.path.join(folder, name)
-            for saver, folder in folders
-            for name in {name.removesuffix(".before") for name in whole_files.names(folder)}
-            if name.endswith(saver.FILE_EXTENSION)
-        ]
-        if newest := max(filter(_is_checkpoint, found), key=_modified, default=None):
-            return newest
+    newest = _newest([path for saver, folder in savers for path in _candidates(saver, folder)])
+    if newest is not None:
+        return newest
+    for saver, folder in savers:
+        for earlier in _earlier_versions(folder):
+            newest = _newest(_candidates(saver, earlier))
+            if newest is not None:
+                return newest
     return None
+
+
+def _earlier_versions(folder: str) -> list[str]:
+    """Return the folders of earlier starts, the latest first: a logger counts its version up at each start."""
+    match = re.fullmatch(r"(.*version_)(\d+)(.checkpoints)", folder)
+    if match is None:
+        return []
+    prefix, version, suffix = match.groups()
+    return [f"{prefix}{number}{suffix}" for number in reversed(range(int(version)))]
+
+
+def _candidates(saver: Any, folder: str) -> list[str]:
+    """Return the paths in a folder that a callback may have saved."""
+    # After a kill in whole_files.exchange(), a checkpoint may exist only with this suffix.
+    names = {name.removesuffix(".before") for name in whole_files.names(folder)}
+    return [os.path.join(folder, name) for name in names if name.endswith(saver.FILE_EXTENSION)]
+
+
+def _newest(paths: list[str]) -> str | None:
+    return max(filter(_is_checkpoint, paths), key=_modified, default=None)
+
+
+def _saved_on_exception(trainer: Any) -> list[str]:
+    return [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
 
 
 def folders(trainer: Any) -> list[str]:
     """Return the folders of the callbacks that save checkpoints."""
-    on_errors = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
-    return [folder for _, folder in _savers(trainer)] + [os.path.dirname(path) for path in on_errors]
+    usual = [folder for _, folder in _savers(trainer)]
+    return usual + [os.path.dirname(path) for path in _saved_on_exception(trainer)]
 
 
 def try_writes(disks: Disks, paths: own_paths.OwnPaths, trainer: Any) -> None:
@@ -87,31 +114,48 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
     Raises:
         FileNotFoundError: a node has a part of the last checkpoint, and the first node has nothing of it.
     """
-    parts = _parts_of_last(trainer, paths) if wants_last and not path else {}
-    reports = disks.gather((str(path) if path else None, parts, disks.node))
-    chosen = next((theirs for theirs, _, _ in reports.values() if theirs), None)
-    if chosen is not None:
-        return path or chosen
-    _, first_parts, first_node = reports[min(reports)]
-    for _, theirs, node in reports.values():
-        for main, part in theirs.items():
-            # A kill during the first save leaves the folder on the first node.
-            if part and main not in first_parts:
-                raise as_refusal(
-                    FileNotFoundError(
-                        f"{main} is missing on {first_node}, but {node} has a part of it: restore it, or move "
-                        f"{part} away there to start from the beginning"
-                    )
-                )
+    if path:
+        own = _LastReport(str(path), {}, disks.node)
+    elif wants_last:
+        own = _LastReport(None, _parts_of_last(trainer, paths), disks.node)
+    else:
+        own = _LastReport(None, {}, disks.node)
+    reports = disks.gather_records(own)
+    if path:
+        return path
+    for report in reports.values():
+        if report.path:
+            return report.path
+
+    _refuse_lost_main_file(reports)
     if not wants_last or trainer.state.fn != TrainerFn.FITTING:
         return None
-    first = disks.ranks.global_rank == min(reports)
-    nearest = disks.gather(disks.agreed("cannot list checkpoints", lambda: _nearest(trainer) if first else None))
-    if found := nearest[min(nearest)]:
+
+    def search_on_first_rank() -> str | None:
+        if disks.ranks.global_rank != min(reports):
+            return None
+        return _newest_of_any_name(trainer)
+
+    found = disks.from_first(disks.agreed("cannot list checkpoints", search_on_first_rank))
+    if found:
         rank_zero_warn(
             f"ckpt_path='last' resumes from {found}, the newest checkpoint; leave ckpt_path out for a new run"
         )
     return found
+
+
+def _refuse_lost_main_file(reports: dict[int, _LastReport]) -> None:
+    """Refuse to start from the beginning if the first node has lost a checkpoint of which another node has a part."""
+    first = reports[min(reports)]
+    for report in reports.values():
+        for main, part in report.parts.items():
+            # After a kill during the first save nothing is lost, and the first node has at least the folder.
+            if part and main not in first.parts:
+                message = (
+                    f"{main} is missing on {first.node}, but {report.node} has a part of it: restore it, or move "
+                    f"{part} away there to start from the beginning"
+                )
+                raise as_refusal(FileNotFoundError(message))
 
 
 def _parts_of_last(trainer: Any, paths: own_paths.OwnPaths) -> dict[str, str]:
@@ -119,13 +163,14 @@ def _parts_of_last(trainer: Any, paths: own_paths.OwnPaths) -> dict[str, str]:
 
     Each has the path of this folder, or an empty text if the folder is empty.
     """
-    mains = [saver.ckpt_path for saver in trainer.callbacks if isinstance(saver, OnExceptionCheckpoint)]
+    mains = _saved_on_exception(trainer)
     for saver, folder in _savers(trainer):
-        pattern = ".*" if saver.save_last == "link" else _last(saver)
+        # A link may point to a checkpoint of any name.
+        pattern = ".*" if saver.save_last == "link" else _pattern_of_last(saver)
         for place in paths.places(folder):
-            names = whole_files.names(place)
-            matches = (re.fullmatch(rf"({pattern})\.replicas", name) for name in names)
-            mains += [os.path.join(folder, match[1]) for match in matches if match]
+            for name in whole_files.names(place):
+                if re.fullmatch(rf"{pattern}\.replicas", name):
+                    mains.append(os.path.join(folder, name.removesuffix(".replicas")))
     parts: dict[str, str] = {}
     for main in mains:
         for place in paths.places(main):
@@ -144,23 +189,32 @@ def _default_folder(trainer: Any) -> str:
     if not trainer.loggers:
         return os.path.join(trainer.default_root_dir, "checkpoints")
     logger = trainer.loggers[0]
-    version = logger.version if isinstance(logger.version, str) else f"version_{logger.version}"
+    version = logger.version
+    if not isinstance(version, str):
+        version = f"version_{version}"
     return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version, "checkpoints")
 
 
 def _is_checkpoint(path: str) -> bool:
-    """Whether a path is a file, or the folder of a sharded checkpoint whose first save was completed."""
-    found = addresses.info(path := whole_files.latest(path))
-    if found is None or found["type"] != "directory":
-        return found is not None
+    """Return whether a path is a file, or the folder of a sharded checkpoint with a complete save."""
+    path = whole_files.latest(path)
+    found = addresses.info(path)
+    if found is None:
+        return False
+    if found["type"] != "directory":
+        return True
     return whole_files.exists(f"{path}/{META}") or whole_files.exists(f"{path}.part/{META}")
 
 
-def _last(saver: Any) -> str:
+def _pattern_of_last(saver: Any) -> str:
     return rf"{re.escape(saver.CHECKPOINT_NAME_LAST)}(?:-v\d+)?{re.escape(saver.FILE_EXTENSION)}"
 
 
 def _modified(path: str) -> float:
     fs, inner = url_to_fs(whole_files.latest(path))
-    newest = f"{inner}/meta.pt" if fs.isdir(inner) else inner  # a bucket knows no time of a folder
-    return fs.modified(newest).timestamp() if fs.exists(newest) else 0.0
+    if fs.isdir(inner):
+        # A bucket knows no time of a folder.
+        inner = f"{inner}/{META}"
+    if not fs.exists(inner):
+        return 0.0
+    return fs.modified(inner).timestamp()

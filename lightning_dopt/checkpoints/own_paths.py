@@ -1,7 +1,7 @@
 """The place on this machine of a path that rank 0 has named.
 
-Lightning makes the folders of checkpoints absolute and gives those of rank 0 to all ranks. They stay so in the callbacks,
-whose decisions must be equal on all ranks, and are translated where a file is touched.
+Lightning makes the folders of checkpoints absolute and gives those of rank 0 to all ranks. The callbacks keep these paths,
+because they must decide alike on all ranks. A path is translated only where a file is touched.
 """
 
 from __future__ import annotations
@@ -30,9 +30,8 @@ class OwnPaths:
 
     def agree(self, disks: Disks, folders: list[str]) -> None:
         """Pair this rank's folders with those that rank 0 has in the same order. Collective."""
-        reports = disks.gather((bases(), folders))
-        first_bases, firsts = reports[min(reports)]
-        for first, own in zip(firsts, folders, strict=False):
+        first_bases, first_folders = disks.from_first((bases(), folders))
+        for first, own in zip(first_folders, folders, strict=False):
             self.learn(first, own, first_bases)
 
     def learn(self, first: str, own: str, first_bases: list[str]) -> None:
@@ -49,13 +48,14 @@ class OwnPaths:
         self._bases = list(zip(first_bases, bases(), strict=True))
         if first == own or not os.path.isabs(first) or not whole_files.is_local(own):
             return
-        own, chosen = whole_files.real(own), first
+        own = whole_files.real(own)
+        chosen = first
         for theirs, mine in self._bases:
             moved = _moved(first, theirs, mine)
             if moved is not None and PurePath(own).is_relative_to(mine):
                 chosen = moved
                 break
-        if not os.access(_nearest(chosen), os.W_OK):
+        if not os.access(_nearest_existing(chosen), os.W_OK):
             chosen = own
         self._folders[first] = chosen
 
@@ -66,7 +66,8 @@ class OwnPaths:
         folder, name = os.path.split(str(path))
         if folder in self._folders:
             return os.path.join(self._folders[folder], name)
-        for first in sorted(self._folders, key=len, reverse=True):  # the name of a checkpoint may hold slashes
+        # The name of a checkpoint may contain slashes. Then the deepest known folder above it counts.
+        for first in sorted(self._folders, key=len, reverse=True):
             moved = _moved(str(path), first, self._folders[first])
             if moved is not None and not self._is_own(str(path)):
                 return moved
@@ -94,7 +95,7 @@ def try_write(folder: str) -> None:
         OSError: that has failed.
     """
     try:
-        with tempfile.TemporaryFile(dir=_nearest(folder), buffering=0) as file:
+        with tempfile.TemporaryFile(dir=_nearest_existing(folder), buffering=0) as file:
             file.write(b"\0")
     except OSError as error:
         advice = "give that machine a folder that it can write; a relative path is relative on each machine"
@@ -108,7 +109,7 @@ def _moved(path: str, source: str, target: str) -> str | None:
     return str(PurePath(target, PurePath(path).relative_to(source)))
 
 
-def _nearest(path: str) -> str:
+def _nearest_existing(path: str) -> str:
     """Return a local path if it exists, or else the nearest of its parents that does."""
     path = whole_files.real(path)
     while not os.path.exists(path) and path != os.path.dirname(path):
@@ -117,5 +118,5 @@ def _nearest(path: str) -> str:
 
 
 def _may_look(path: str) -> bool:
-    """Whether a path is not hidden, as it is in the home folder of another user."""
-    return not whole_files.is_local(path) or os.access(_nearest(os.path.dirname(path) or "."), os.X_OK)
+    """Return whether this process may look for a path. It may not in the home folder of another user."""
+    return not whole_files.is_local(path) or os.access(_nearest_existing(os.path.dirname(path) or "."), os.X_OK)

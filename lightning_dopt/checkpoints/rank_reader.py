@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
@@ -60,6 +60,27 @@ class Main:
     """Whether this rank has the file, but has dropped its contents to save memory."""
 
 
+class _MainReport(NamedTuple):
+    """The main file, as one rank has found it."""
+
+    save: tuple[Any, Any] | None
+    """The step and the tag in it; ``None`` if it is missing or damaged."""
+    damage: str
+    """The error, if it exists but cannot be read."""
+    real_path: str
+    node: str
+
+
+class _FileReport(NamedTuple):
+    """The file of one rank, as that rank has found it."""
+
+    is_sound: bool
+    path: str
+    damage: str
+    """The error, if it exists but cannot be used."""
+    node: str
+
+
 class RankReader:
     """The reading half of :class:`~lightning_dopt.checkpoints.rank_store.RankStore`.
 
@@ -76,8 +97,10 @@ class RankReader:
 
     def readers(self) -> Disks:
         """The ranks that take part in the load that begins now."""
-        together, self.all_load = self.all_load, False  # only once: the user may call a later load on one rank
-        return Disks(self.ranks, together and self.ranks.world_size > 1)
+        together = self.all_load and self.ranks.world_size > 1
+        # This counts for one load only: the user may call a later one on a single rank.
+        self.all_load = False
+        return Disks(self.ranks, together)
 
     def find(self, path: Any, read: Read, key: str, tag: str) -> Main:
         """Read the main file on the ranks that have it. The first of them decides which save is meant. Collective.
@@ -93,23 +116,37 @@ class RankReader:
             ValueError: the first node that has it cannot read it.
         """
         disks = self.readers()
-        state, damage = _attempt(path, read, disks)
-        entry = None if state is None else state.get(key)
-        save = None if state is None else (state.get("global_step"), (entry or {}).get(tag))
-        reports = disks.gather((save, damage, replica_files.resolve(path), disks.node))
-        first = min((rank for rank, report in reports.items() if report[0] or report[1]), default=None)
-        if first is None:
-            nodes = ", ".join(dict.fromkeys(report[3] for report in reports.values()))
+        state, damage = _try_to_read(path, read, disks)
+        entry = save = None
+        if state is not None:
+            entry = state.get(key)
+            save = (state.get("global_step"), (entry or {}).get(tag))
+        reports = disks.gather_records(_MainReport(save, damage, replica_files.resolve(path), disks.node))
+
+        ranks_with_file = [rank for rank, report in reports.items() if report.save or report.damage]
+        if not ranks_with_file:
+            nodes = ", ".join(dict.fromkeys(report.node for report in reports.values()))
             raise as_refusal(FileNotFoundError(f"the checkpoint {path} does not exist on {nodes}"))
-        meant, damage, there, _ = reports[first]
-        if damage:
-            raise RefusalError(damage)
-        everywhere = all(report[0] == meant for report in reports.values())
+        first = min(ranks_with_file)
+        meant = reports[first]
+        if meant.damage:
+            raise RefusalError(meant.damage)
+
+        if save != meant.save:
+            # The file on this disk, if there is one, is that of another save.
+            state = None
+        everywhere = all(report.save == meant.save for report in reports.values())
         if not everywhere:
-            entry = disks.gather(entry if self.ranks.global_rank == first else None)[first]
-        linked = os.path.join(os.path.dirname(str(path)), os.path.basename(there))  # only rank 0 has the link
-        places = dict.fromkeys(place for name in (path, linked, there) for place in self.paths.places(name))
-        return Main(path, state if save == meant else None, entry, list(places), everywhere, disks, read)
+            sent = entry if self.ranks.global_rank == first else None
+            entry = disks.gather(sent)[first]
+        return Main(path, state, entry, self._places(path, meant.real_path), everywhere, disks, read)
+
+    def _places(self, path: Any, real_path: str) -> list[str]:
+        """Return the paths next to which the ranks' files may be, given the real path on the rank that has the main file."""
+        # The path may be a link that only rank 0 has. The ranks' files are named after its target.
+        target = os.path.join(os.path.dirname(str(path)), os.path.basename(real_path))
+        places = [place for name in (path, target, real_path) for place in self.paths.places(name)]
+        return list(dict.fromkeys(places))
 
     def whole(self, main: Main) -> State:
         """The contents of the main file, which travels to the nodes that lack it. Collective."""
@@ -118,7 +155,9 @@ class RankReader:
             return main.state
         rank_zero_info(f"{main.path} is sent to the nodes that lack it")
         state = main.state
-        have = {} if state is None else {"main.ckpt": str(main.path)}
+        have = {}
+        if state is not None:
+            have["main.ckpt"] = str(main.path)
         return main.disks.with_files(
             f"cannot read {main.path}", have, ["main.ckpt"], lambda paths: state or main.read(paths["main.ckpt"])
         )
@@ -141,51 +180,86 @@ class RankReader:
             FileNotFoundError: no node has the file of a rank.
             ValueError: a file is damaged or belongs to another save, and no node has a better one.
         """
-        disks, rank, size = main.disks, self.ranks.global_rank, self.ranks.world_size
+        disks = main.disks
+        rank = self.ranks.global_rank
+        size = self.ranks.world_size
         if main.state is not None and _is_large(_existing(main, tag, rank, size), main.path):
-            main.state, main.released = None, True
-        mine, place, damage = self._look(main, tag, rank, size)
-        reports = disks.gather((mine is not None, place, damage, disks.node))
-        lacking = [other for other, report in reports.items() if not report[0]]
+            # Two large files are not kept in memory at once. The main file is read again if it is needed.
+            main.state = None
+            main.released = True
+        own, own_file, damage = self._try_rank_file(main, tag, rank, size)
+        reports = disks.gather_records(_FileReport(own is not None, own_file, damage, disks.node))
+
+        lacking = [other for other, report in reports.items() if not report.is_sound]
         if lacking:
-            have = {str(other): found for other in lacking if (found := self._spare(main, tag, other, size))}
-            visible = [other for other in range(size) if _existing(main, tag, other, size)]
-            views = disks.gather((list(have), visible)).values()
-            absent = [other for other in lacking if all(str(other) not in names for names, _ in views)]
-            for other in absent:
-                if reports[other][2]:
-                    raise RefusalError(reports[other][2])
-            if absent and complete and any(seen != visible for _, seen in views):
-                _, file, _, node = reports[absent[0]]
-                raise as_refusal(
-                    FileNotFoundError(
-                        f"{file} is missing on {node}, and no other node has it: restore it, or move "
-                        f"{main.path}.replicas away on all nodes to continue from the main file alone"
-                    )
-                )
+            spares = self._spares(main, tag, lacking)
+            absent = self._absent_everywhere(main, tag, reports, spares, complete)
             if absent:
                 disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
                 return None, absent
             rank_zero_info(
                 f"{main.path}: the files of rank(s) {', '.join(map(str, lacking))} are sent from other nodes"
             )
-            own = mine
-            mine = disks.with_files(
-                f"cannot read {place}",
-                have,
-                [str(rank)] if own is None else [],
-                lambda paths: own or _unstamped(main.read(paths[str(rank)]), tag, place),
-            )
-        assert mine is not None
-        completion, sources = references.Completion(mine), references.sources_of(mine)
-        del mine  # so that set_aside() frees the file's tensors
-        others = (_existing(main, tag, other, size) for other in sources if other != references.MAIN)
-        aside = rank not in lacking and any(_is_large(file, place) for file in others)
-        self._complete(main, tag, completion, sources, lacking, place if aside else None)
+            own = self._exchange_spares(main, tag, spares, own, own_file)
+
+        assert own is not None
+        completion = references.Completion(own)
+        sources = references.sources_of(own)
+        # This name would keep the file's tensors alive after set_aside().
+        del own
+        source_files = (_existing(main, tag, source, size) for source in sources if source != references.MAIN)
+        read_again = None
+        if rank not in lacking and any(_is_large(file, own_file) for file in source_files):
+            read_again = own_file
+        self._fill_references(main, tag, completion, sources, lacking, read_again)
         self.saves.continues(self.paths.here(main.path), tag)
         return completion.state(), []
 
-    def _complete(
+    def _spares(self, main: Main, tag: str, lacking: list[int]) -> dict[str, str]:
+        """Return the paths of the sound files that this rank could send to the ranks that lack theirs, by rank."""
+        spares = {}
+        for rank in lacking:
+            file = self._spare(main, tag, rank, self.ranks.world_size)
+            if file is not None:
+                spares[str(rank)] = file
+        return spares
+
+    def _absent_everywhere(
+        self, main: Main, tag: str, reports: dict[int, _FileReport], spares: dict[str, str], complete: bool
+    ) -> list[int]:
+        """Return the ranks with a file that is known to be gone. Refuse one that the user may be able to restore. Collective."""
+        size = self.ranks.world_size
+        visible = [rank for rank in range(size) if _existing(main, tag, rank, size)]
+        views = main.disks.gather((list(spares), visible)).values()
+        all_spares = {name for names, _ in views for name in names}
+        all_see_the_same = all(theirs == visible for _, theirs in views)
+
+        absent = [rank for rank, report in reports.items() if not report.is_sound and str(rank) not in all_spares]
+        for rank in absent:
+            if reports[rank].damage:
+                raise RefusalError(reports[rank].damage)
+        if absent and complete and not all_see_the_same:
+            report = reports[absent[0]]
+            message = (
+                f"{report.path} is missing on {report.node}, and no other node has it: restore it, or move "
+                f"{main.path}.replicas away on all nodes to continue from the main file alone"
+            )
+            raise as_refusal(FileNotFoundError(message))
+        return absent
+
+    def _exchange_spares(self, main: Main, tag: str, spares: dict[str, str], own: State | None, own_file: str) -> State:
+        """Send files to the ranks that lack theirs, and return the contents of this rank's file. Collective."""
+        name = str(self.ranks.global_rank)
+        need = [name] if own is None else []
+
+        def read(paths: dict[str, str]) -> State:
+            if own is not None:
+                return own
+            return _unstamped(main.read(paths[name]), tag, own_file)
+
+        return main.disks.with_files(f"cannot read {own_file}", spares, need, read)
+
+    def _fill_references(
         self,
         main: Main,
         tag: str,
@@ -204,25 +278,27 @@ class RankReader:
             lacking: The ranks that have not found a sound file on their own disk.
             own_file: The path of this rank's file, if it is to be read again after the others, to save memory.
         """
-        disks, size = main.disks, self.ranks.world_size
+        disks = main.disks
         if own_file is not None:
             completion.set_aside()
-        have = {str(references.MAIN): str(main.path)} if main.state is not None or main.released else {}
+        have = {}
+        if main.state is not None or main.released:
+            have[str(references.MAIN)] = str(main.path)
         if main.state is not None and references.MAIN in sources:
             completion.take(main.state)
             sources.remove(references.MAIN)
-        main.state = None  # frees its memory before other files are read
-        for other in {other for theirs in disks.gather(sources).values() for other in theirs} - {references.MAIN}:
-            if file := (self._spare if other in lacking else _existing)(main, tag, other, size):
-                have[str(other)] = file
+        # Its memory is freed before other files are read.
+        main.state = None
+        wanted = {source for theirs in disks.gather(sources).values() for source in theirs}
+        have |= self._source_files(main, tag, wanted - {references.MAIN}, lacking)
         anywhere = {name for names in disks.gather(list(have)).values() for name in names}
 
         def fill(paths: dict[str, str]) -> None:
             for path in paths.values():
-                completion.take(_readable(path, main.read, disks))
+                completion.take(_read_or_refuse(path, main.read, disks))
                 release_freed_memory()
             if own_file is not None:
-                completion.open(_unstamped(_readable(own_file, main.read, disks), tag, own_file))
+                completion.open(_unstamped(_read_or_refuse(own_file, main.read, disks), tag, own_file))
 
         def check() -> None:
             if not completion.complete:
@@ -232,9 +308,23 @@ class RankReader:
                     "from the main file alone"
                 )
 
-        what, need = f"cannot resume from {main.path}", [name for name in map(str, sources) if name in anywhere]
+        what = f"cannot resume from {main.path}"
+        need = [name for name in map(str, sources) if name in anywhere]
         disks.with_files(what, have, need, lambda paths: disks.agreed(what, lambda: fill(paths), RefusalError))
         disks.agreed(what, check, RefusalError)
+
+    def _source_files(self, main: Main, tag: str, ranks: set[int], lacking: list[int]) -> dict[str, str]:
+        """Return the paths of the files of ``ranks`` that this rank sees, by rank."""
+        files = {}
+        for rank in ranks:
+            if rank in lacking:
+                # Its own rank has found no sound file, so a copy counts only after it has been read.
+                file = self._spare(main, tag, rank, self.ranks.world_size)
+            else:
+                file = _existing(main, tag, rank, self.ranks.world_size)
+            if file is not None:
+                files[str(rank)] = file
+        return files
 
     def read_all(self, main: Main, tag: str, size: int, use: Callable[[Iterator[State]], T]) -> T:
         """Call ``use`` on every rank with the contents of the files of all ``size`` ranks, one after the other. Collective.
@@ -242,34 +332,39 @@ class RankReader:
         Raises:
             FileNotFoundError: no node has the file of a rank.
         """
-        disks, names = main.disks, [str(rank) for rank in range(size)]
-        have = {name: found for name in names if (found := _existing(main, tag, int(name), size))}
+        disks = main.disks
+        names = [str(rank) for rank in range(size)]
+        have = {}
+        for rank in range(size):
+            file = _existing(main, tag, rank, size)
+            if file is not None:
+                have[str(rank)] = file
         views = disks.gather((list(have), disks.node)).values()
-        for name in names:
-            if all(name not in theirs for theirs, _ in views):
+        anywhere = {name for theirs, _ in views for name in theirs}
+        for rank in range(size):
+            if str(rank) not in anywhere:
+                file = replica_files.file(main.path, tag, rank, size)
                 nodes = ", ".join(dict.fromkeys(node for _, node in views))
-                raise as_refusal(
-                    FileNotFoundError(f"{replica_files.file(main.path, tag, int(name), size)} is missing on {nodes}")
-                )
+                raise as_refusal(FileNotFoundError(f"{file} is missing on {nodes}"))
 
         def states(paths: dict[str, str]) -> Iterator[State]:
             def read(rank: int) -> State:
-                return _unstamped(_readable(paths[str(rank)], main.read, disks), tag, paths[str(rank)])
+                return _unstamped(_read_or_refuse(paths[str(rank)], main.read, disks), tag, paths[str(rank)])
 
             return (references.completed(read, rank, paths[str(rank)]) for rank in range(size))
 
         return disks.with_files(f"cannot read {main.path}", have, names, lambda paths: use(states(paths)))
 
-    def _look(self, main: Main, tag: str, rank: int, size: int) -> tuple[State | None, str, str]:
+    def _try_rank_file(self, main: Main, tag: str, rank: int, size: int) -> tuple[State | None, str, str]:
         """Try to read a rank's file here. Returns its contents, its path, and the error if it is there but of no use."""
         files = list(dict.fromkeys(replica_files.file(place, tag, rank, size) for place in main.places))
         first_damage = ""
         for file in files:
-            state, damage = _attempt(file, main.read, main.disks)
+            state, damage = _try_to_read(file, main.read, main.disks)
             if state is not None:
                 try:
                     return _unstamped(state, tag, file), file, ""
-                except ValueError as error:
+                except RefusalError as error:
                     damage = f"{error}; on {main.disks.node}"
             first_damage = first_damage or damage
         return None, files[0], first_damage
@@ -278,8 +373,10 @@ class RankReader:
         """The path of a sound file of another rank, if this rank sees one."""
         if rank == self.ranks.global_rank:
             return None
-        state, file, _ = self._look(main, tag, rank, size)
-        return None if state is None else file
+        state, file, _ = self._try_rank_file(main, tag, rank, size)
+        if state is None:
+            return None
+        return file
 
 
 def _is_large(file: str | None, other: Any) -> bool:
@@ -297,7 +394,7 @@ def _is_large(file: str | None, other: Any) -> bool:
 
 def _read_again(main: Main) -> None:
     if main.released:
-        main.state, main.released = _readable(main.path, main.read, main.disks), False
+        main.state, main.released = _read_or_refuse(main.path, main.read, main.disks), False
 
 
 def _unstamped(state: State, tag: str, file: str) -> State:
@@ -316,22 +413,23 @@ def _existing(main: Main, tag: str, rank: int, size: int) -> str | None:
     return next(filter(whole_files.exists, files), None)
 
 
-def _attempt(path: Any, read: Read, disks: Disks) -> tuple[State | None, str]:
+def _try_to_read(path: Any, read: Read, disks: Disks) -> tuple[State | None, str]:
     """The contents of a file; or ``None`` and, if the file is there, why it cannot be read."""
     try:
-        return _readable(path, read, disks), ""
+        return _read_or_refuse(path, read, disks), ""
     except FileNotFoundError:
         return None, ""
-    except ValueError as error:
+    except RefusalError as error:
         return None, str(error)
 
 
 @refusing_os_errors()
-def _readable(path: Any, read: Read, disks: Disks) -> State:
+def _read_or_refuse(path: Any, read: Read, disks: Disks) -> State:
     try:
         with replica_files.local(path) as place:
             return read(place)
     except FileNotFoundError:
         raise
     except Exception as error:
+        # Unpickling a damaged file can raise an error of any class.
         raise RefusalError(f"cannot read the checkpoint {path}: {first_line(error)}; on {disks.node}") from error

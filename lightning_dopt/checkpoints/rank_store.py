@@ -40,6 +40,21 @@ class Save(NamedTuple):
     """If the other ranks may still be writing: waits for them, and raises if any has failed. Collective."""
 
 
+_Removals = list[tuple[str, list[str]]]
+"""Checkpoints that rank 0 has removed, each as its path and the tags of its saves."""
+
+
+class _SaveProposal(NamedTuple):
+    """The values with which one rank would begin a save. All take those of the first rank, except for ``is_large``."""
+
+    location: tuple[str, list[str]]
+    """The path of the main file, and the folders that it may be relative to."""
+    tag: str
+    removed: _Removals
+    is_large: bool
+    """Whether the rank's file would be worth references."""
+
+
 class RankStore(RankReader):
     """Writes, finds, checks and removes the files of checkpoints, on a shared disk, on own disks or at an fsspec address.
 
@@ -53,7 +68,7 @@ class RankStore(RankReader):
         super().__init__(ranks)
         self.remove_more: Callable[[str], None] | None = None
         """Removes this rank's other files of a checkpoint, such as its shards."""
-        self._removed: list[tuple[str, list[str]]] = []
+        self._removed: _Removals = []
         self._committed: set[str] = set()
         self._shared = SharedDisks()
         self.witness = whole_files.Witness()
@@ -70,7 +85,8 @@ class RankStore(RankReader):
 
     def protects(self, path: Any) -> bool:
         """Whether a save must be left out: one of a failed run would replace a complete one of the same fit."""
-        if not (self.ranks.interrupted and self.ranks.world_size > 1 and self.paths.here(path) in self._committed):
+        would_be_incomplete = self.ranks.interrupted and self.ranks.world_size > 1
+        if not would_be_incomplete or self.paths.here(path) not in self._committed:
             return False
         rank_zero_warn(f"{path} is not replaced: the run has failed, and it holds the last complete state of all ranks")
         return True
@@ -79,7 +95,8 @@ class RankStore(RankReader):
     def accepts_live_views(self) -> bool:
         """Whether a save may get views of live tensors, because it writes or copies them before it returns."""
         io = self.ranks.checkpoint_io
-        return whole_files.keeps_everything(io) and (whole_files.direct(io) is io or Background.suits(io))
+        writes_at_once = not whole_files.in_background(io)
+        return whole_files.keeps_everything(io) and (writes_at_once or Background.suits(io))
 
     def contents(self, main: State, changing: Collection[Tensor]) -> references.Contents | None:
         """Return the contents of the main file for :meth:`write`; only rank 0, which writes it, has any.
@@ -121,43 +138,63 @@ class RankStore(RankReader):
         Raises:
             OSError: a rank cannot write; names the file and the node.
         """
-        ranks, disks = self.ranks, self.writers()
-        whole_files.finish(ranks.checkpoint_io)  # the last save must be whole before its files can be removed
-        if ranks.global_rank == 0:
-            replica_files.announce(path)
-        large = whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own)
-        offers = disks.gather(((str(path), own_paths.bases()), self.saves.new(step), self._take_removed(), large))
-        named, tag, removed, _ = offers[min(offers)]  # names may contain metrics that differ between ranks
-        path = self._here(path, *named)
-        self._follow(removed, path)
-        save = Save(path, tag, len(offers) == ranks.world_size, tuple(offers))
-        if save.complete and all(offer[3] for offer in offers.values()):
-            contents, in_main = references.Contents(own, cuts, main), set() if main is None else main.digests
-            own = contents.without(self._shared.sources(disks, path, tag, contents, in_main))
-        file = replica_files.file(path, tag, ranks.global_rank, ranks.world_size)
+        ranks = self.ranks
+        disks = self.writers()
+        save, all_are_large = self._begin_save(disks, path, step, own)
+        if save.complete and all_are_large:
+            contents = references.Contents(own, cuts, main)
+            in_main = set() if main is None else main.digests
+            own = contents.without(self._shared.sources(disks, save.path, save.tag, contents, in_main))
+
+        if unfinished and not ranks.interrupted and Background.suits(ranks.checkpoint_io):
+            self._background = Background(ranks.checkpoint_io, lambda: ranks.interrupted)
+            # Training changes the tensors while the file is written, so they are copied.
+            state = stamped(snapshot(own), save.tag)
+        else:
+            self._background = None
+            state = stamped(tensors.separated(own), save.tag)
+        file = replica_files.file(save.path, save.tag, ranks.global_rank, ranks.world_size)
         io = whole_files.direct(ranks.checkpoint_io)
-        later = unfinished and not ranks.interrupted and Background.suits(ranks.checkpoint_io)
-        self._background = Background(ranks.checkpoint_io, lambda: ranks.interrupted) if later else None
-        state = stamped(snapshot(own) if later else tensors.separated(own), tag)
 
         def write() -> None:
             self.witness.watch(io, file, lambda: io.save_checkpoint(state, file, storage_options=storage_options))
 
         if self._background is not None:
-            self._background.report(tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
-        elif unfinished:
-            outcome = _attempt(write)
-            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", outcome))
-        else:
-            disks.agreed(f"cannot write {file}", write)
+            self._background.report(save.tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
+            return save
+        if unfinished:
+            raise_if_failed = _run_and_defer_error(write)
+            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", raise_if_failed))
+        disks.agreed(f"cannot write {file}", write)
         return save
+
+    def _begin_save(self, disks: Disks, path: Any, step: int, own: State) -> tuple[Save, bool]:
+        """Agree on the path and the tag of a save. Return it, and whether all files are worth references. Collective."""
+        ranks = self.ranks
+        # The last save must be complete before any files are removed.
+        whole_files.finish(ranks.checkpoint_io)
+        if ranks.global_rank == 0:
+            replica_files.announce(path)
+        proposal = _SaveProposal(
+            location=(str(path), own_paths.bases()),
+            tag=self.saves.new(step),
+            removed=self._take_removed(),
+            is_large=whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own),
+        )
+        proposals = disks.gather_records(proposal)
+        # Even the paths may differ between ranks, because a name may contain metrics.
+        first = proposals[min(proposals)]
+        path = self._translate(path, *first.location)
+        self._remove_here(first.removed, path)
+        save = Save(path, first.tag, complete=len(proposals) == ranks.world_size, ranks=tuple(proposals))
+        return save, all(each.is_large for each in proposals.values())
 
     def agree_on_path(self, path: Any) -> str:
         """Return the path on this machine of a checkpoint without files of the ranks. Collective."""
-        offers = self.writers().gather((str(path), own_paths.bases()))
-        return self._here(path, *offers[min(offers)])
+        location = self.writers().from_first((str(path), own_paths.bases()))
+        return self._translate(path, *location)
 
-    def _here(self, own: Any, first: str, first_bases: list[str]) -> str:
+    def _translate(self, own: Any, first: str, first_bases: list[str]) -> str:
         self.paths.learn(os.path.dirname(first), os.path.dirname(str(own)), first_bases)
         return self.paths.here(first)
 
@@ -168,7 +205,8 @@ class RankStore(RankReader):
             OSError: the main file cannot be written; the checkpoint before stays.
         """
         self.writers().agreed(f"cannot write {save.path}", write_main)
-        if self.ranks.interrupted:  # ranks could not agree on this save, so the files of the one before stay
+        if self.ranks.interrupted:
+            # Ranks could not agree on this save, so the files of the one before stay.
             return
         self._committed.add(save.path)
         with warns_on_error(f"{save.path} is saved, but files of the save before stay"):
@@ -176,9 +214,11 @@ class RankStore(RankReader):
 
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
         """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
-        background, io = self._background, whole_files.direct(self.ranks.checkpoint_io)
-        ours = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
-        if save.agree is not None and ours and self.ranks.global_rank == 0 and whole_files.is_local(save.path):
+        background = self._background
+        io = whole_files.direct(self.ranks.checkpoint_io)
+        has_usual_plugin = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
+        can_rename_later = has_usual_plugin and whole_files.is_local(save.path)
+        if save.agree is not None and self.ranks.global_rank == 0 and can_rename_later:
             self._commit_staged(save, save.agree, main)
             return
 
@@ -196,20 +236,27 @@ class RankStore(RankReader):
     def _commit_staged(self, save: Save, agree: Callable[[], None], main: State) -> None:
         """Write the main file while the other ranks write theirs: on own disks they have more to write than rank 0 had."""
         with ExitStack() as stack:
-            outcome = _attempt(lambda: stack.enter_context(whole_files.staged(tensors.separated(main), save.path)))
+
+            def write_under_temporary_name() -> None:
+                stack.enter_context(whole_files.staged(tensors.separated(main), save.path))
+
+            raise_if_failed = _run_and_defer_error(write_under_temporary_name)
             agree()
 
             def rename() -> None:
-                outcome()
-                stack.close()  # renames the main file
+                raise_if_failed()
+                # The file gets its name at the end of staged().
+                stack.close()
 
             self.commit(save, rename)
 
     def write_alone(self, main: State, path: Any, write: Callable[[State, Any], None]) -> None:
         """Write a main file that may hold views of live tensors."""
-        io = self.ranks.checkpoint_io
-        later = whole_files.direct(io) is not io and self.ranks.global_rank == 0  # training continues during the write
-        write(snapshot(main) if later else tensors.separated(main), path)
+        if whole_files.in_background(self.ranks.checkpoint_io) and self.ranks.global_rank == 0:
+            # Training continues during the write.
+            write(snapshot(main), path)
+        else:
+            write(tensors.separated(main), path)
 
     def after_saves(self, action: Callable[[], None]) -> None:
         """Run an action when the last save is complete: now, or in the background unless that save fails."""
@@ -234,21 +281,22 @@ class RankStore(RankReader):
         """
         self._committed.discard(self.paths.here(path))
         if now:
-            self._follow([(str(path), replica_files.saves(self.paths.here(path)))], None)
+            self._remove_here([(str(path), replica_files.saves(self.paths.here(path)))], None)
         elif self.ranks.global_rank == 0:
             self._removed.append((str(path), replica_files.remove(path)))
 
     def sweep(self) -> None:
         """Remove from all disks what rank 0 has removed since the last save. Collective."""
         self.wait()
-        lists = self.writers().gather(self._take_removed())
-        self._follow(lists[min(lists)], None)
+        removed = self.writers().from_first(self._take_removed())
+        self._remove_here(removed, None)
 
-    def _take_removed(self) -> list[tuple[str, list[str]]]:
+    def _take_removed(self) -> _Removals:
         removed, self._removed = self._removed, []
         return removed
 
-    def _follow(self, removed: list[tuple[str, list[str]]], written: str | None) -> None:
+    def _remove_here(self, removed: _Removals, written: str | None) -> None:
+        """Repeat removals on this rank's disk. The folder of the checkpoint ``written`` stays, since ranks write into it now."""
         for named, tags in removed:
             path = self.paths.here(named)
             with warns_on_error(f"files of {path} cannot be removed"):
@@ -266,7 +314,7 @@ def warns_on_error(what: str) -> Iterator[None]:
         warnings.warn(f"{what}: {first_line(error)}", stacklevel=1)
 
 
-def _attempt(action: Callable[[], object]) -> Callable[[], None]:
+def _run_and_defer_error(action: Callable[[], object]) -> Callable[[], None]:
     """Run an action now. Return a function that raises its error, if any, so that all ranks can learn of it later."""
     errors: list[Exception] = []
     try:
@@ -274,11 +322,11 @@ def _attempt(action: Callable[[], object]) -> Callable[[], None]:
     except Exception as error:
         errors.append(error)
 
-    def outcome() -> None:
+    def raise_if_failed() -> None:
         if errors:
             raise errors.pop()
 
-    return outcome
+    return raise_if_failed
 
 
 def stamped(state: State, tag: str) -> State:

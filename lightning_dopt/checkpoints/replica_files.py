@@ -27,7 +27,8 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CheckpointIO
 
 _SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
-_RUN = 5  # the first digits are equal for all saves of a run
+_RUN_DIGITS = 5
+"""The first digits after the step of a tag name the run, and the other three count its saves."""
 KEY = "lightning_dopt"
 """Entry of the main checkpoint that points to the replicas' files."""
 
@@ -61,8 +62,8 @@ def local(path: Any) -> Iterator[Any]:
     if not str(path).startswith(("http://", "https://")):
         yield path
         return
-    with tempfile.TemporaryDirectory() as folder_, fsspec.open(str(path), "rb") as there:
-        copy = os.path.join(folder_, "copy.ckpt")
+    with tempfile.TemporaryDirectory() as temporary, fsspec.open(str(path), "rb") as there:
+        copy = os.path.join(temporary, "copy.ckpt")
         with open(copy, "wb") as here:
             shutil.copyfileobj(there, here)
         yield copy
@@ -76,7 +77,7 @@ def saves(path: str | os.PathLike[str]) -> list[str]:
 def announce(path: str | os.PathLike[str]) -> None:
     """Create the folder for the saves of a checkpoint, before any rank writes a file.
 
-    A node with files of a checkpoint of which the first node has no such folder can then tell that the first node has lost it.
+    So if another node has files of a checkpoint and the first node lacks this folder, the first node must have lost it.
     """
     if whole_files.is_local(path):
         with suppress(OSError):  # writing the file will say why
@@ -90,7 +91,8 @@ class Saves:
     """
 
     def __init__(self) -> None:
-        self._run, self._count = new_run()[:_RUN], 0
+        self._run = new_run()[:_RUN_DIGITS]
+        self._count = 0
         self._known = {self._run}
         self._latest: dict[str, str] = {}
 
@@ -101,7 +103,7 @@ class Saves:
 
     def continues(self, path: str | os.PathLike[str], tag: str) -> None:
         """Note that this run continues from a save."""
-        self._known.add(_parsed(tag)[1][:_RUN])
+        self._known.add(_run_of(tag))
         self._latest[resolve(path)] = tag
 
     def keep_latest(self, path: str | os.PathLike[str], tag: str, io: CheckpointIO) -> None:
@@ -109,11 +111,13 @@ class Saves:
 
         If ``io`` writes in the background, the save before it stays, too.
         """
-        in_background = whole_files.direct(io) is not io
-        kept = {tag, self._latest.get(resolve(path))} if in_background else {tag}
-        self.continues(path, tag)  # rank 0 has named the run
+        kept: set[str | None] = {tag}
+        if whole_files.in_background(io):
+            kept.add(self._latest.get(resolve(path)))
+        # The tag has the name that rank 0 has given the run, which the other ranks learn here.
+        self.continues(path, tag)
         for name in saves(resolve(path)):
-            if name not in kept and _parsed(name)[1][:_RUN] in self._known:
+            if name not in kept and _run_of(name) in self._known:
                 whole_files.discard(folder(path, name))
 
 
@@ -148,7 +152,9 @@ def remove(path: str | os.PathLike[str], tags: Collection[str] | None = None, ke
 def pointer(tag: str, size: int, plan: str, means: list[float] | None = None, **more: Any) -> dict[str, Any]:
     """The entry of the main file about the replicas; with ``means``, the weights of a mean that it does not hold itself."""
     entry = {"format": FORMAT, "replicas": tag, "world_size": size, "plan": plan}
-    return entry | ({"means": means} if means is not None else {}) | more
+    if means is not None:
+        entry["means"] = means
+    return entry | more
 
 
 @contextmanager
@@ -176,21 +182,26 @@ def mean(states: Iterable[dict[str, Any]], weights: list[float]) -> dict[str, An
     total: dict[str, Any] = {}
     for state, weight in zip(states, weights, strict=True):
         for name, value in _moments(state, 1.0).items():
-            if name not in total or not (torch.is_tensor(value) and value.is_floating_point()):
-                floating = torch.is_tensor(value) and value.is_floating_point()
-                total.setdefault(name, value.double() * weight if floating else value)
-            else:
+            is_floating = torch.is_tensor(value) and value.is_floating_point()
+            if not is_floating:
+                total.setdefault(name, value)
+            elif name in total:
                 total[name] += value.double() * weight
+            else:
+                total[name] = value.double() * weight
         dtypes = {name: value.dtype for name, value in state.items() if torch.is_tensor(value)}
     total = _moments(total, -1.0)
-    return {name: value.to(dtypes[name]) if name in dtypes else value for name, value in total.items()}
+    for name in total:
+        if name in dtypes:
+            total[name] = total[name].to(dtypes[name])
+    return total
 
 
 def _moments(state: dict[str, Any], sign: float) -> dict[str, Any]:
     """A state dict with ``var + sign mean^2`` in place of each running variance."""
     changed = dict(state)
     for name in state:
-        mean_name = name[: -len("var")] + "mean"
+        mean_name = name.removesuffix("var") + "mean"
         if name.endswith("running_var") and mean_name in state:
             changed[name] = (state[name].double() + sign * state[mean_name].double().square()).clamp(min=0.0)
     return changed
@@ -201,6 +212,13 @@ def _parsed(tag: str) -> tuple[int, str]:
     return int(step), run
 
 
+def _run_of(tag: str) -> str:
+    _, digits = _parsed(tag)
+    return digits[:_RUN_DIGITS]
+
+
 def resolve(path: str | os.PathLike[str]) -> str:
     """A local path with ``~`` and links followed; an address as it is."""
-    return whole_files.real(path) if whole_files.is_local(path) else str(path)
+    if whole_files.is_local(path):
+        return whole_files.real(path)
+    return str(path)

@@ -55,10 +55,11 @@ class SeededLoader:
     def open(self) -> Iterator[Any]:
         """Start a pass. Returns the wrapped loader's iterator, for `fetch` only."""
         epoch, state = self._start(self)
-        cycle = self._ended and epoch == self._epoch
-        self._epoch, self._ended = epoch, False
+        is_cycled = self._ended and epoch == self._epoch
+        self._epoch = epoch
+        self._ended = False
         batches: Iterator[Any]
-        if cycle:
+        if is_cycled:
             with self._stream.active():
                 batches = iter(self._loader)
             return batches
@@ -67,6 +68,7 @@ class SeededLoader:
         self._stream.seed(draw(source))
         self.on_first_pass()
         with self._stream.active():
+            # Only the creation of the iterator draws from the epoch's state. The batches draw from the seeded stream.
             seeded = torch.get_rng_state()
             torch.set_rng_state(state)
             batches = iter(self._loader)
@@ -122,7 +124,7 @@ class ResumableLoader(SeededLoader):
     A ``torch.Generator`` passed as ``DataLoader(generator=...)`` or to a sampler continues from epoch to epoch.
     `state_dict` holds its state at the start of the epoch and its present one; `load_state_dict` restores one of them. The
     position within the epoch is not saved here, because Lightning prefetches and combines loaders:
-    `lightning_dopt.checkpoints.ExactResume` repeats the trainer's fetches.
+    `lightning_dopt.checkpoints.resume.ExactResume` repeats the trainer's fetches.
 
     Lightning recognizes a loader that can be resumed within an epoch by these two methods.
     """
@@ -221,9 +223,14 @@ def is_stateful(loader: object) -> bool:
 
 
 def _generators(loader: Any) -> list[torch.Generator]:
-    batch_sampler, sampler = getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None)
-    owners = (loader, sampler, batch_sampler, getattr(batch_sampler, "sampler", None))
-    found = {id(g): g for o in owners if isinstance(g := getattr(o, "generator", None), torch.Generator)}
+    """Return the generators of a loader and its samplers, each once."""
+    sampler = getattr(loader, "sampler", None)
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    found = {}
+    for owner in (loader, sampler, batch_sampler, getattr(batch_sampler, "sampler", None)):
+        generator = getattr(owner, "generator", None)
+        if isinstance(generator, torch.Generator):
+            found[id(generator)] = generator
     return list(found.values())
 
 

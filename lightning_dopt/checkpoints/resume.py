@@ -51,8 +51,10 @@ class ExactResume:
         self._trainer: Trainer | None = None
         self._epoch: int | None = None
         self._starts: dict[int, torch.Tensor] = {}
+        """The state of torch's generator with which each training loader has begun ``_epoch``, by the loader's index."""
         self._pending: dict[str, Any] | None = None
-        self._held: dict[str, Any] | None = None
+        """The state that was loaded, until training starts."""
+        self._rng_before_validation: dict[str, Any] | None = None
         self._final: dict[str, Any] | None = None
 
     def wrap(self, loader: object, trainer: Trainer) -> object:
@@ -61,7 +63,7 @@ class ExactResume:
             return loader
         self._trainer = trainer
         if not trainer.training:
-            return SeededLoader(loader, _unnoticed)
+            return SeededLoader(loader, _untracked_start)
         self._final = None
         return ResumableLoader(loader, self._start)
 
@@ -74,17 +76,21 @@ class ExactResume:
         """
         if self._final is not None:
             return self._final
-        epoch, batches, ended = _last_epoch(trainer), _used(trainer), _ended(trainer)
+        epoch = _last_epoch(trainer)
+        batches = _batches_used(trainer)
+        ended = _epoch_has_ended(trainer)
         if epoch and self._epoch == epoch - 1 and not batches:
-            epoch, ended = epoch - 1, True  # no loader has started the new epoch
+            # No loader has started the new epoch, so this counts as the end of the previous one.
+            epoch -= 1
+            ended = True
         return {
-            "rng": self._held if self._held is not None else rng_state(),
+            "rng": self._rng_before_validation or rng_state(),
             "epoch": epoch,
             "starts": dict(self._starts),
             "batches": batches,
             "ended": ended,
             "loaders": [loader.state_dict() for loader in _stateful(trainer)],
-            "gradients": _open_gradients(trainer),
+            "gradients": _accumulated_gradients(trainer),
         }
 
     def load_state(self, state: dict[str, Any], checkpoint: dict[str, Any]) -> None:
@@ -92,8 +98,9 @@ class ExactResume:
 
         Call it before Lightning restores ``checkpoint``, which must be the one that ``state`` was saved with.
         """
-        self._pending, self._final = state, None
-        _settle_counters(checkpoint["loops"]["fit_loop"], state)
+        self._pending = state
+        self._final = None
+        _correct_counters(checkpoint["loops"]["fit_loop"], state)
 
     def on_train_start(self, trainer: Trainer) -> None:
         """Restore the state of `load_state`, if any.
@@ -106,7 +113,7 @@ class ExactResume:
         if state is None:
             return
         set_rng_state(state["rng"])
-        _settle_loops(trainer, state)
+        _correct_loops(trainer, state)
         self._restore_loading(trainer, state)
         parameters = dict(trainer.lightning_module.named_parameters())
         for name, gradient in state["gradients"].items():
@@ -119,28 +126,32 @@ class ExactResume:
     def on_validation_start(self, trainer: Trainer) -> None:
         """Keep the state of the random generators, within ``fit``."""
         if trainer.state.fn == TrainerFn.FITTING:
-            self._held = rng_state()
+            self._rng_before_validation = rng_state()
 
     def on_validation_end(self) -> None:
         """Restore the random generators to their state at `on_validation_start`."""
-        if self._held is not None:
-            set_rng_state(self._held)
-            self._held = None
+        if self._rng_before_validation is not None:
+            set_rng_state(self._rng_before_validation)
+            self._rng_before_validation = None
 
     def teardown(self) -> None:
         """Drop references to the trainer, and the state of an interrupted validation."""
-        self._trainer = self._held = None
+        self._trainer = self._rng_before_validation = None
 
     def _start(self, loader: SeededLoader) -> Start:
-        loaders = loops.training_loaders(self._trainer) if self._trainer is not None else None
-        if self._trainer is None or loaders is None:
-            return _unnoticed(loader)  # the user reads the data after training
-        places = [i for i, other in enumerate(loaders) if other is loader]
-        if not places:
-            return _unnoticed(loader)  # Lightning may set up validation in the stage "training"
-        place, epoch = places[0], _coming_epoch(self._trainer)
+        """Return the epoch and the random state with which a training loader begins a pass."""
+        if self._trainer is None:
+            # The user reads the data after training.
+            return _untracked_start(loader)
+        loaders = loops.training_loaders(self._trainer) or []
+        place = next((index for index, other in enumerate(loaders) if other is loader), None)
+        if place is None:
+            # Lightning may set up validation in the stage "training", so this need not be a training loader.
+            return _untracked_start(loader)
+        epoch = _coming_epoch(self._trainer)
         if epoch != self._epoch:
-            self._epoch, self._starts = epoch, {}
+            self._epoch = epoch
+            self._starts = {}
         if place not in self._starts:
             self._starts[place] = torch.get_rng_state()
             draw()  # one number per loader and epoch, as an ordinary DataLoader takes
@@ -149,50 +160,64 @@ class ExactResume:
 
     def _restore_loading(self, trainer: Trainer, state: dict[str, Any]) -> None:
         same_epoch = state["epoch"] == _coming_epoch(trainer)
-        again = same_epoch and not state["ended"]
-        self._epoch, self._starts = (state["epoch"], dict(state["starts"])) if same_epoch else (None, {})
+        mid_epoch = same_epoch and not state["ended"]
+        self._epoch = None
+        self._starts = {}
+        if same_epoch:
+            self._epoch = state["epoch"]
+            self._starts = dict(state["starts"])
         loaders = _stateful(trainer)
-        if again and len(loaders) != len(state["loaders"]):
+        if mid_epoch and len(loaders) != len(state["loaders"]):
             message = f"{len(loaders)} training loaders can be resumed, but the checkpoint was saved with {len(state['loaders'])}"
             raise as_refusal(RuntimeError(message))
-        for loader, saved in zip(loaders, state["loaders"], strict=False):  # a tuner saves before there are any
+        # A tuner saves before there are any loaders, so the lengths may differ.
+        for loader, saved in zip(loaders, state["loaders"], strict=False):
             if type(loader) is ResumableLoader:
                 loader.restart()
-                loader.load_state_dict(saved, again)
-            elif again:  # Lightning misses this if configure_optimizers asked for the number of batches
+                loader.load_state_dict(saved, repeat_epoch=mid_epoch)
+            elif mid_epoch:
+                # Lightning misses this if configure_optimizers has asked for the number of batches.
                 loader.load_state_dict(saved)
         loops.begin_pass(trainer)
-        if again:
-            _repeat(trainer, state["batches"])
-        if loops.ahead(trainer):  # loaders of unknown length are fetched one batch ahead
+        if mid_epoch:
+            _skip_batches(trainer, state["batches"])
+        if loops.ahead(trainer):
+            # Loaders of unknown length are fetched one batch ahead, and that batch is from the wrong position.
             loops.replace_ahead(trainer, [loops.next_batch(trainer)])
         if same_epoch:
-            set_rng_state(state["rng"])  # stateful loaders may draw when they begin; in a new epoch they should
+            # Stateful loaders may draw numbers when they begin. The saved state already includes those of this epoch.
+            set_rng_state(state["rng"])
 
 
 def ordinary(checkpoint: dict[str, Any]) -> dict[str, Any]:
-    """Remove the states of `ResumableLoader` from a copy of a checkpoint, so that any Trainer can load it, and secrets.
+    """Return a copy of a checkpoint that any Trainer can load: without the states of `ResumableLoader`, and without secrets.
 
     Lightning refuses a checkpoint with more loader states than there are stateful loaders.
     """
     fit = checkpoint["loops"]["fit_loop"]
     states = [s for s in fit["state_dict"].get("combined_loader", ()) if not ResumableLoader.wrote(s)]
     kept = {name: value for name, value in fit["state_dict"].items() if name != "combined_loader"}
-    kept |= {"combined_loader": states} if states else {}
+    if states:
+        kept["combined_loader"] = states
     loops = {**checkpoint["loops"], "fit_loop": {**fit, "state_dict": kept}}
     callbacks = {name: _without_secret(state) for name, state in checkpoint.get("callbacks", {}).items()}
     return {**checkpoint, "loops": loops, "callbacks": callbacks}
 
 
 def _without_secret(state: Any) -> Any:
-    return {k: v for k, v in state.items() if k != SECRET} if isinstance(state, dict) and SECRET in state else state
+    if isinstance(state, dict) and SECRET in state:
+        return {name: value for name, value in state.items() if name != SECRET}
+    return state
 
 
-def _repeat(trainer: Trainer, batches: int) -> None:
+def _skip_batches(trainer: Trainer, batches: int) -> None:
     """Load ``batches`` combined batches again and drop them, except from stateful loaders."""
     passes = loops.passes(trainer)
     # Stateful loaders are at their position already, and must not advance.
-    loops.set_passes(trainer, [one if isinstance(one, LoaderPass) else repeat(None) for one in passes])
+    stateful = {index: one for index, one in enumerate(passes) if not isinstance(one, LoaderPass)}
+    for index in stateful:
+        passes[index] = repeat(None)
+    loops.set_passes(trainer, passes)
     for done in range(batches):
         try:
             loops.next_of_passes(trainer)
@@ -202,14 +227,19 @@ def _repeat(trainer: Trainer, batches: int) -> None:
                 " resume with the same data, batch size and number of processes"
             )
             raise as_refusal(RuntimeError(message)) from None
-    repeated = zip(loops.passes(trainer), passes, strict=True)
-    loops.set_passes(trainer, [new if isinstance(new, LoaderPass) else old for new, old in repeated])
+    # The iterators are read again, because cycled loaders may have replaced theirs.
+    passes = loops.passes(trainer)
+    for index, one in stateful.items():
+        passes[index] = one
+    loops.set_passes(trainer, passes)
 
 
 def _last_epoch(trainer: Trainer) -> int | None:
     """The epoch of the last batch, counted from 0; None before the first."""
     begun: int = trainer.fit_loop.epoch_progress.current.started  # type: ignore[attr-defined]
-    return begun - 1 if begun else None
+    if not begun:
+        return None
+    return begun - 1
 
 
 def _coming_epoch(trainer: Trainer) -> int:
@@ -217,32 +247,34 @@ def _coming_epoch(trainer: Trainer) -> int:
     return trainer.fit_loop.epoch_progress.current.processed  # type: ignore[attr-defined]
 
 
-def _used(trainer: Trainer) -> int:
+def _batches_used(trainer: Trainer) -> int:
     """The number of combined batches used in this epoch: those fetched, except waiting and current ones."""
     fetched = loops.fetched(trainer)
-    return fetched - loops.ahead(trainer) - _in_work(trainer) if fetched is not None else 0
+    if fetched is None:
+        return 0
+    return fetched - loops.ahead(trainer) - _batches_in_progress(trainer)
 
 
-def _in_work(trainer: Trainer) -> int:
+def _batches_in_progress(trainer: Trainer) -> int:
     if loops.step_fetches(trainer):
         return 0
     progress: Any = trainer.fit_loop.epoch_loop.batch_progress.current
     return int(progress.ready - progress.processed)
 
 
-def _ended(trainer: Trainer) -> bool:
+def _epoch_has_ended(trainer: Trainer) -> bool:
     """Whether training has used all batches that it needs of the epoch."""
     progress = trainer.fit_loop.epoch_loop.batch_progress
     counts: Any = progress.current
     skipped = counts.started < counts.processed  # on_train_batch_start returned -1
-    return (loops.exhausted(trainer) or progress.is_last_batch or skipped) and not _in_work(trainer)
+    return (loops.exhausted(trainer) or progress.is_last_batch or skipped) and not _batches_in_progress(trainer)
 
 
 def _stateful(trainer: Trainer) -> list[Any]:
     return [loader for loader in loops.training_loaders(trainer) or () if is_stateful(loader)]
 
 
-def _open_gradients(trainer: Trainer) -> dict[str, torch.Tensor]:
+def _accumulated_gradients(trainer: Trainer) -> dict[str, torch.Tensor]:
     """Gradients that the next batch is added to; with manual optimization all, because only the user knows."""
     module = trainer.lightning_module
     if module.automatic_optimization and not loops.accumulates(trainer):
@@ -260,33 +292,36 @@ def _set_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         parameter.grad = gradient.to(parameter.device)
 
 
-def _unnoticed(loader: SeededLoader) -> Start:
-    return object(), torch.get_rng_state()  # a new object equals no epoch, so each pass is a first one
+def _untracked_start(loader: SeededLoader) -> Start:
+    """Return the start of a pass that is not saved. A new object equals no epoch, so each such pass is a first one."""
+    return object(), torch.get_rng_state()
 
 
-def _settle_counters(saved: dict[str, Any], state: dict[str, Any]) -> None:
+def _correct_counters(saved: dict[str, Any], state: dict[str, Any]) -> None:
     """Count the current batch as not started, a skipped one as done, and an epoch that was stopped early as unfinished."""
     epochs = saved["epoch_progress"]
-    current, total = (saved["epoch_loop.batch_progress"][name] for name in ("current", "total"))
+    current = saved["epoch_loop.batch_progress"]["current"]
+    total = saved["epoch_loop.batch_progress"]["total"]
     if current["processed"] < current["ready"]:
         total["ready"] -= current["ready"] - current["completed"]
         current["ready"] = current["started"] = current["processed"] = current["completed"]
     for name in ("started", "processed", "completed"):  # Lightning compares the totals to find where it stopped
         total[name] = total["ready"] - (current["ready"] - current[name])
-    if state["epoch"] is not None and not state["ended"] and epochs["current"]["processed"] > state["epoch"]:
+    mid_epoch = state["epoch"] is not None and not state["ended"]
+    if mid_epoch and epochs["current"]["processed"] > state["epoch"]:
         for counts in (epochs["current"], epochs["total"]):
             counts["processed"] = counts["completed"] = state["epoch"]
 
 
-def _settle_loops(trainer: Trainer, state: dict[str, Any]) -> None:
+def _correct_loops(trainer: Trainer, state: dict[str, Any]) -> None:
     """Let the loops continue where the checkpoint was taken, in cases where Lightning's own counters do not."""
-    staged = loops.has_stages(trainer)
+    has_stages = loops.has_stages(trainer)
     if state["epoch"] is None:
         return
-    begins_next = _coming_epoch(trainer) > state["epoch"] or not (staged or loops.validation_unfinished(trainer))
+    begins_next = _coming_epoch(trainer) > state["epoch"] or not (has_stages or loops.validation_unfinished(trainer))
     if state["ended"] and begins_next:
-        _settle_before_epoch(trainer, state["epoch"] + 1)
-    elif not staged:
+        _start_at_epoch(trainer, state["epoch"] + 1)
+    elif not has_stages:
         loops.forget_restart_of_epochs(trainer)
         trainer.fit_loop.epoch_progress.total.reset_on_restart()
         batches: Any = trainer.fit_loop.epoch_loop.batch_progress
@@ -294,7 +329,7 @@ def _settle_loops(trainer: Trainer, state: dict[str, Any]) -> None:
             counts.completed = counts.processed
 
 
-def _settle_before_epoch(trainer: Trainer, epoch: int) -> None:
+def _start_at_epoch(trainer: Trainer, epoch: int) -> None:
     """Let the loops start with a new epoch, ``epoch``, counted from 0.
 
     With ``max_steps`` Lightning would continue the finished epoch. After a checkpoint of its last ``on_train_batch_end`` it

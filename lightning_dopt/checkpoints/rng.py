@@ -79,9 +79,10 @@ def same_random_numbers() -> Iterator[None]:
 
 
 def portable_state(device: torch.device) -> dict[str, Any]:
-    """As `rng_state`, with the generator of ``device`` only: for another rank, whose device has another index."""
+    """As `rng_state`, with the generator of ``device`` only: for a rank with a device of another index."""
     state = rng_state()
-    state.pop(_accelerator()[0], None)
+    kind, _ = _accelerator()
+    state.pop(kind, None)
     return state | {"own": random_state(device)}
 
 
@@ -94,9 +95,12 @@ def set_portable_state(state: dict[str, Any], device: torch.device) -> None:
 @cache
 def _accelerator() -> tuple[str, Any]:
     """The kind of accelerator that torch has, and the module with its functions; CUDA if it has none."""
+    kind = "cuda"
     # Before torch 2.7 the question raises without an accelerator.
-    device = torch.accelerator.current_accelerator() if torch.__version__ >= "2.7" else None
-    kind = "cuda" if device is None else device.type
+    if torch.__version__ >= "2.7":
+        device = torch.accelerator.current_accelerator()
+        if device is not None:
+            kind = device.type
     return kind, getattr(torch, kind)
 
 
@@ -115,7 +119,7 @@ class RandomStream:
         """Start the stream from ``seed``, 0 <= seed < 2^63. The global generators stay as they are."""
         outside = _read()
         random.seed(seed)
-        if outside[2] is not None:
+        if sys.modules.get("numpy") is not None:
             sys.modules["numpy"].random.seed(seed % 2**32)  # its legacy generator takes 32 bits
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed the accelerators as well
         self._states = _read()
@@ -134,40 +138,47 @@ class RandomStream:
 
 
 _States = tuple[torch.Tensor, tuple[Any, ...], Any]
+"""The states of torch, Python and NumPy. It is a plain tuple because two are made for every batch."""
 
 
 def _read() -> _States:
     numpy = sys.modules.get("numpy")
-    return torch.get_rng_state(), random.getstate(), None if numpy is None else _numpy.read(numpy)
+    of_numpy = None if numpy is None else _numpy.read(numpy)
+    return torch.get_rng_state(), random.getstate(), of_numpy
 
 
 def _write(states: _States) -> None:
-    torch.set_rng_state(states[0])
-    random.setstate(states[1])
-    if states[2] is not None:
-        _numpy.write(sys.modules["numpy"], states[2])
+    of_torch, of_python, of_numpy = states
+    torch.set_rng_state(of_torch)
+    random.setstate(of_python)
+    if of_numpy is not None:
+        _numpy.write(sys.modules["numpy"], of_numpy)
 
 
 class _NumPy:
     """Reads and writes the state of NumPy's global generator.
 
-    ``get_state`` and ``set_state`` take 0.05 ms each, and a loader needs four of them per batch. The generator's memory takes
-    0.001 ms. It holds the whole state unless a normal number waits, as it does after an odd number of them. Its layout is private,
-    so it is compared with ``get_state`` once, and not used if it is another.
+    ``get_state`` and ``set_state`` take 0.05 ms each, and a loader needs four of them per batch. Copying the generator's memory
+    takes 0.001 ms. That memory is the whole state, unless NumPy has cached a normal number: it draws these in pairs. The layout of
+    the memory is private, so it is used only if it agrees with ``get_state`` at the first call.
     """
 
     WORDS = 625  # the state of the Mersenne Twister, and the place in it
+    HAS_GAUSS = 3  # index in the tuple of get_state()
 
     def __init__(self) -> None:
-        self._known: bytes | None = None  # the memory when no number was waiting
+        self._known: bytes | None = None  # the memory at the last moment without a cached normal number
         self._generator: Any = None
         self._found: Any | None = None
 
     def _memory(self, numpy: Any) -> Any | None:
         get = getattr(numpy.random, "get_bit_generator", None)  # since NumPy 1.24
-        generator = get() if get is not None else None
+        if get is None:
+            return None
+        generator = get()
         if generator is not self._generator:  # the user can replace it
-            self._generator, self._found = generator, self._find(numpy, generator)
+            self._found = self._find(numpy, generator)
+            self._generator = generator
         return self._found
 
     def _find(self, numpy: Any, generator: Any) -> Any | None:
@@ -175,8 +186,10 @@ class _NumPy:
             return None
         memory = (ctypes.c_char * (4 * self.WORDS)).from_address(generator.ctypes.state_address)
         _, words, place, *_ = numpy.random.get_state()
-        usable = memory.raw == words.tobytes() + int(place).to_bytes(4, sys.byteorder)
-        return memory if usable else None
+        expected = words.tobytes() + int(place).to_bytes(4, sys.byteorder)
+        if memory.raw != expected:
+            return None
+        return memory
 
     def read(self, numpy: Any) -> Any:
         """The state: the memory, or what ``get_state`` returns."""
@@ -185,8 +198,12 @@ class _NumPy:
         if now is not None and now == self._known:
             return now
         state = numpy.random.get_state()
-        self._known = None if state[3] else now
-        return self._known or state
+        has_cached_normal = state[self.HAS_GAUSS]
+        if has_cached_normal or now is None:
+            self._known = None
+            return state
+        self._known = now
+        return now
 
     def write(self, numpy: Any, state: Any) -> None:
         """Restore what :meth:`read` has returned."""

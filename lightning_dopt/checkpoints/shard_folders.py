@@ -12,7 +12,7 @@ import tempfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from fsspec.core import url_to_fs
@@ -41,26 +41,39 @@ def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, wri
         key: The entry of ``checkpoint`` that gets the checksums of the folder's files.
         write: Writes to a local path. Collective.
     """
-    what, rank = f"cannot write {path}", disks.ranks.global_rank
+    what = f"cannot write {path}"
+    rank = disks.ranks.global_rank
+    is_local = whole_files.is_local(path)
     with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as staging:
-        local = whole_files.is_local(path)
-        part = f"{whole_files.real(path)}.part" if local else os.path.join(staging, "part")
+        part = f"{whole_files.real(path)}.part" if is_local else os.path.join(staging, "part")
         disks.agreed(what, lambda: _make_room(path, part, rank, leader))
         disks.agreed(what, lambda: write(part))
         own = _own_files(part, rank)
         sums = disks.gather({name: _checksum(os.path.join(part, name)) for name in own})
 
-        def complete() -> None:
+        def make_durable() -> None:
             if rank == 0 and own:
                 checkpoint[key]["files"] = {name: value for theirs in sums.values() for name, value in theirs.items()}
                 torch.save(checkpoint, os.path.join(part, META))
             for name in own:
-                _hand_in(os.path.join(part, name), None if local else f"{path}.part/{name}")
+                if is_local:
+                    whole_files.to_disk(os.path.join(part, name))
+                else:
+                    addresses.upload(os.path.join(part, name), f"{path}.part/{name}")
 
-        disks.agreed(what, complete)
-        disks.agreed(what, lambda: _put_in_place(part, path) if rank == 0 else None)
-        if local:
-            disks.agreed(what, lambda: _follow(part, path, own) if rank else None)
+        def replace_on_first_disk() -> None:
+            if rank == 0:
+                _put_in_place(part, path)
+
+        def replace_on_other_disks() -> None:
+            if rank != 0:
+                _move_shards(part, path, own)
+
+        # Each step waits for all ranks, so no disk gives up the old checkpoint before the new one is complete.
+        disks.agreed(what, make_durable)
+        disks.agreed(what, replace_on_first_disk)
+        if is_local:
+            disks.agreed(what, replace_on_other_disks)
 
 
 def _make_room(path: str, part: str, rank: int, leader: bool) -> None:
@@ -72,7 +85,8 @@ def _make_room(path: str, part: str, rank: int, leader: bool) -> None:
                 whole_files.remove(part)
     elif rank == 0:
         if addresses.is_whole(f"{path}.part/{META}"):
-            _publish(path)  # a complete save that was killed on its way: the copy at `path` may be torn
+            # A complete save was killed while it was copied, so the files at `path` may be a mix of two saves.
+            _publish(path)
         elif whole_files.names(f"{path}.part"):
             whole_files.discard(f"{path}.part")
 
@@ -91,22 +105,14 @@ def _checksum(file: str) -> int:
     return value
 
 
-def _hand_in(file: str, address: str | None) -> None:
-    """Make a file durable: flush it to this disk, or upload it to an address."""
-    if address is None:
-        whole_files.to_disk(file)
-    else:
-        addresses.upload(file, address)
-
-
 def _put_in_place(part: str, path: str) -> None:
     if whole_files.is_local(path):
         whole_files.exchange(part, path)
     elif os.path.isdir(part):
-        _hand_in(os.path.join(part, META), f"{path}.part/{META}")
+        addresses.upload(os.path.join(part, META), f"{path}.part/{META}")
         _publish(path)
     else:
-        whole_files.replace(path, lambda address: _hand_in(part, address))
+        whole_files.replace(path, lambda address: addresses.upload(part, address))
 
 
 def _publish(address: str) -> None:
@@ -128,7 +134,7 @@ def _publish(address: str) -> None:
     whole_files.discard(f"{address}.part")
 
 
-def _follow(part: str, path: str, names: list[str]) -> None:
+def _move_shards(part: str, path: str, names: list[str]) -> None:
     """Move shards to their place on a disk that rank 0 does not see; on its own disk it has moved the whole folder."""
     target = whole_files.real(path)
     for name in names:
@@ -158,16 +164,25 @@ def on_this_disk(disks: Disks, path: Any, leader: bool) -> Iterator[str]:
         yield os.path.expanduser(whole_files.latest(path))
         return
     with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as staging:
-        copy, node = os.path.join(staging, "copy"), disks.ranks.node_rank
-        disks.agreed(f"cannot read {path}", lambda: _download(str(path), copy) if leader else None)
+        copy = os.path.join(staging, "copy")
+        node = disks.ranks.node_rank
+
+        def download_on_leader() -> None:
+            if leader:
+                _download(str(path), copy)
+
+        disks.agreed(f"cannot read {path}", download_on_leader)
         copies = disks.gather((node, copy)).values()
-        yield next(theirs for other, theirs in copies if other == node)
+        # The first rank of this node is its leader.
+        yield next(their_copy for their_node, their_copy in copies if their_node == node)
         disks.gather(None)  # the copy stays until all have read it
 
 
 def surviving(address: str) -> str:
     """Return the address of a folder, or that of its successor if this is complete and not yet in place."""
-    return f"{address}.part" if addresses.is_whole(f"{address}.part/{META}") else address
+    if addresses.is_whole(f"{address}.part/{META}"):
+        return f"{address}.part"
+    return address
 
 
 def _download(address: str, copy: str) -> None:
@@ -185,6 +200,23 @@ def read_head(path: str, weights_only: bool | None) -> State:
     file = os.path.join(path, META) if os.path.isdir(path) else path
     whole_files.refuse_changed(file)
     return torch.load(file, map_location="cpu", mmap=file == path, weights_only=bool(weights_only))
+
+
+class _HeadReport(NamedTuple):
+    """The node of a rank, and whether that rank has found the checkpoint as one file."""
+
+    node: int
+    node_name: str
+    is_single_file: bool
+
+
+class _ShardListing(NamedTuple):
+    """The files that a rank sees in the folder of a checkpoint."""
+
+    node: int
+    sound: dict[str, str]
+    """The paths of those that belong to the save and are undamaged, by name. Only the leader of a node checks them."""
+    names: list[str]
 
 
 @refusing_os_errors()
@@ -205,27 +237,42 @@ def load(
         FileNotFoundError: no node has one of the files.
         ValueError: a file is damaged, and no node has a better one.
     """
-    node, what = disks.ranks.node_rank, f"cannot read {path}"
-    reports = disks.gather((node, disks.node, current and os.path.isfile(path)))
-    if any(single for _, _, single in reports.values()):
-        return disks.with_files(what, {META: path} if current else {}, [META], lambda paths: read(paths[META]))
+    node = disks.ranks.node_rank
+    what = f"cannot read {path}"
+    have: dict[str, str] = {}
+    reports = disks.gather_records(_HeadReport(node, disks.node, current and os.path.isfile(path)))
+    if any(report.is_single_file for report in reports.values()):
+        if current:
+            have[META] = path
+        return disks.with_files(what, have, [META], lambda paths: read(paths[META]))
+
     sound = _sound_files(path, current, sums) if leader else {}
-    views = disks.gather((node, sound, whole_files.names(path))).values()
-    anywhere = {name for _, theirs, _ in views for name in theirs}
+    listings = disks.gather_records(_ShardListing(node, sound, whole_files.names(path))).values()
+    anywhere = {name for listing in listings for name in listing.sound}
     need = sorted({META, *(sums or anywhere)})
     for name in need:
-        if name not in anywhere:
-            writer = name.split("_")[2] if name.endswith(".distcp") else "0"
-            where = reports.get(int(writer), reports[min(reports)])[1]
-            if any(name in names for _, _, names in views):
-                raise RefusalError(
-                    f"{what}: {name} has changed since it was written, on {where}; use another checkpoint"
-                )
-            raise as_refusal(
-                FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it")
-            )
-    have = {name: file for other, theirs, _ in views if other == node for name, file in theirs.items()}
+        if name in anywhere:
+            continue
+        # This run may have fewer ranks than the one that has saved.
+        where = reports.get(_writer_of(name), reports[min(reports)]).node_name
+        if any(name in listing.names for listing in listings):
+            raise RefusalError(f"{what}: {name} has changed since it was written, on {where}; use another checkpoint")
+        raise as_refusal(
+            FileNotFoundError(f"{os.path.join(path, name)} is missing on {where}, and no other node has it")
+        )
+
+    for listing in listings:
+        if listing.node == node:
+            have |= listing.sound
     return disks.with_files(what, have, need, lambda paths: _read_together(paths, path, read))
+
+
+def _writer_of(name: str) -> int:
+    """Return the rank that has written a file. Shards have names such as ``__3_0.distcp``, and rank 0 writes all else."""
+    if not name.endswith(".distcp"):
+        return 0
+    rank, _, _ = name.removeprefix("__").partition("_")
+    return int(rank)
 
 
 def _sound_files(folder: str, current: bool, sums: dict[str, int] | None) -> dict[str, str]:
@@ -239,13 +286,17 @@ def _sound_files(folder: str, current: bool, sums: dict[str, int] | None) -> dic
         file = os.path.join(place, name)
         return os.path.isfile(file) and _checksum(file) == sums[name]
 
-    if not current:  # the run may have been killed when rank 0 had put the save in place, and this node had not
-        _follow(part, folder, [name for name in sums if is_sound(part, name)])
-    found = [name for name in sums if is_sound(folder, name)] + ([META] if current else [])
+    if not current:
+        # The run may have been killed when rank 0 had put the save in place, and this node had not.
+        _move_shards(part, folder, [name for name in sums if is_sound(part, name)])
+    found = [name for name in sums if is_sound(folder, name)]
+    if current:
+        found.append(META)
     return {name: os.path.join(folder, name) for name in found}
 
 
 def _read_together(paths: dict[str, str], folder: str, read: Callable[[str], State]) -> State:
+    """Call ``read`` with one folder that has all files. If some have come from other nodes, that is a folder of links."""
     if all(file == os.path.join(folder, name) for name, file in paths.items()):
         return read(folder)
     with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as together:

@@ -20,35 +20,47 @@ class SharedDisks:
     def sources(
         self, disks: Disks, path: str, tag: str, own: Contents, main: Collection[int]
     ) -> dict[int, Collection[int]]:
-        """Return the digests of the files of a save that come before this rank's on its disk. Collective.
+        """Return the hashes of the files of a save that come before this rank's on its disk. Collective.
 
         Args:
             disks: All ranks.
             path: Path of the main file.
             tag: Names the save.
             own: Contents of this rank's file.
-            main: On rank 0, the digests of the main file.
+            main: On rank 0, the hashes of the main file.
         """
-        rank, firsts = disks.ranks.global_rank, self._first_ranks(disks, path, tag)
-        together = [other for other in sorted(firsts) if firsts[other] == firsts[rank]]
-        if len(set(firsts.values())) == len(firsts):
-            return {MAIN: main} if rank == 0 else {}
-        offered = {MAIN: sorted(main)} if rank == 0 else {}
-        offered[rank] = sorted(own.digests.difference(main))
-        offers = disks.gather(offered if rank != together[-1] else {})  # only higher ranks refer to a file
-        if len(together) == 1:
-            return {MAIN: main} if rank == 0 else {}
-        found = {source: keys for other in together for source, keys in offers.get(other, {}).items()}
-        return {source: keys for source, keys in found.items() if source < rank}
+        rank = disks.ranks.global_rank
+        firsts = self._first_ranks(disks, path, tag)
+        only_main: dict[int, Collection[int]] = {}
+        if rank == 0:
+            only_main[MAIN] = sorted(main)
+        each_has_own_disk = len(set(firsts.values())) == len(firsts)
+        if each_has_own_disk:
+            return only_main
+
+        on_this_disk = [other for other in sorted(firsts) if firsts[other] == firsts[rank]]
+        offered: dict[int, Collection[int]] = {}
+        # Only higher ranks refer to a file, so the last rank of a disk offers nothing.
+        if rank != on_this_disk[-1]:
+            offered = {**only_main, rank: sorted(own.digests.difference(main))}
+        # A rank that is alone on its disk must take part, too.
+        offers = disks.gather(offered)
+        if len(on_this_disk) == 1:
+            return only_main
+
+        sources: dict[int, Collection[int]] = {}
+        for other in on_this_disk:
+            sources |= {source: keys for source, keys in offers.get(other, {}).items() if source < rank}
+        return sources
 
     def _first_ranks(self, disks: Disks, path: str, tag: str) -> dict[int, int]:
         """:func:`first_ranks`, with marks in the folder of the first save."""
         if not disks.together:
             return {disks.ranks.global_rank: disks.ranks.global_rank}
-        known = os.path.dirname(path)
-        if known not in self._firsts:
-            self._firsts[known] = first_ranks(disks, f"{replica_files.folder(path, tag)}/ranks")
-        return self._firsts[known]
+        parent = os.path.dirname(path)
+        if parent not in self._firsts:
+            self._firsts[parent] = first_ranks(disks, f"{replica_files.folder(path, tag)}/ranks")
+        return self._firsts[parent]
 
 
 def first_ranks(disks: Disks, folder: str) -> dict[int, int]:

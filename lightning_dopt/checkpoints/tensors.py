@@ -22,15 +22,22 @@ def replaced(value: Any, change: Callable[[Path, Tensor], Any]) -> Any:
 def _replaced(value: Any, change: Callable[[Path, Tensor], Any], path: Path, above: set[int]) -> Any:
     if isinstance(value, Tensor):
         return change(path, value)
-    # `above` stops at a container that holds itself.
-    if not (isinstance(value, dict) or type(value) in (list, tuple)) or id(value) in above:
+    is_container = isinstance(value, dict) or type(value) in (list, tuple)
+    contains_itself = id(value) in above
+    if not is_container or contains_itself:
         return value
     above.add(id(value))
     entries = value.items() if isinstance(value, dict) else enumerate(value)
-    nested = [(k, old) for k, old in entries if type(old) not in _PLAIN]
-    changes = {k: new for k, old in nested if (new := _replaced(old, change, (*path, k), above)) is not old}
+    nested = [(key, old) for key, old in entries if type(old) not in _PLAIN]
+    changes = {}
+    for key, old in nested:
+        new = _replaced(old, change, (*path, key), above)
+        if new is not old:
+            changes[key] = new
     above.remove(id(value))
-    return with_entries(value, changes) if changes else value
+    if not changes:
+        return value
+    return with_entries(value, changes)
 
 
 def with_entries(container: Any, changes: dict[Any, Any]) -> Any:
@@ -63,19 +70,27 @@ def place(tensor: Tensor) -> Hashable:
 
 
 def elements(tensor: Tensor) -> Tensor | None:
-    """Return a view of a tensor's elements in the order of their memory; ``None`` if that has gaps or is not all there is."""
+    """Return a flat view of a tensor's elements in the order of their memory.
+
+    Returns:
+        ``None`` if the memory has gaps, or if the view would lose something: a subclass, attributes or ``requires_grad``.
+    """
     if not _ordinary(tensor) or tensor.requires_grad or vars(tensor):
         return None
     if not tensor.is_contiguous():
         strides = tensor.stride()
         tensor = tensor.permute(sorted(range(len(strides)), key=lambda dim: -strides[dim]))
-    return tensor.view(-1) if tensor.is_contiguous() else None
+    if not tensor.is_contiguous():
+        return None
+    return tensor.view(-1)
 
 
 def memory(tensor: Tensor) -> int | None:
     """Return the address of a tensor's storage, which all its views share; ``None`` if it has no single one."""
     data = tensor.data
-    return data.untyped_storage().data_ptr() if _ordinary(data) else None
+    if not _ordinary(data):
+        return None
+    return data.untyped_storage().data_ptr()
 
 
 def _ordinary(tensor: Tensor) -> bool:
@@ -98,7 +113,8 @@ def each_once(value: Any, change: Callable[[Tensor], Any]) -> Any:
     made: dict[Hashable, Any] = {}
 
     def once(_: Path, tensor: Tensor) -> Any:
-        if (key := place(tensor)) not in made:
+        key = place(tensor)
+        if key not in made:
             made[key] = change(tensor)
         return made[key]
 
@@ -111,6 +127,9 @@ def separated(value: Any) -> Any:
 
     def once(_: Path, tensor: Tensor) -> Tensor:
         view = alone(tensor)
-        return tensor if view is tensor else made.setdefault(place(tensor), view)
+        if view is tensor:
+            return tensor
+        # Tied weights get the same view, so that they are written once.
+        return made.setdefault(place(tensor), view)
 
     return replaced(value, once)

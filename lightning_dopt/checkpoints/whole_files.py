@@ -25,9 +25,12 @@ from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheck
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """The names that torch and Lightning give to the files of a checkpoint that is a folder."""
 _OF_ONE_SAVE = re.compile(r".*\.replicas/step=[^/]*/[^/]*|.*\.part")
-"""Names under which no file of an earlier save is."""
+"""Paths that cannot have a file of an earlier save, so that they may be written directly."""
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
 """The errors by which network mounts say that they have no ``fsync``."""
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+"""Constants of Linux for ``renameat2``."""
 
 
 class WholeFiles(TorchCheckpointIO):
@@ -53,12 +56,7 @@ class WholeFiles(TorchCheckpointIO):
         elif is_local(path):
             replace(path, lambda part: _write(checkpoint, part))
         else:
-            with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
-                _write(checkpoint, file := os.path.join(folder, "copy.ckpt"))
-                if _OF_ONE_SAVE.fullmatch(str(path)):
-                    addresses.upload(file, str(path))
-                else:
-                    replace(path, lambda part: addresses.upload(file, part))
+            _write_to_address(checkpoint, str(path))
 
     @override
     @refusing_os_errors()
@@ -86,12 +84,21 @@ def by_default(io: CheckpointIO | None) -> CheckpointIO:
 
 def direct(io: CheckpointIO) -> CheckpointIO:
     """The plugin that writes before it returns: ``io``, or the one it wraps if it writes in the background."""
-    return io.checkpoint_io if isinstance(io, AsyncCheckpointIO) and io.checkpoint_io is not None else io
+    if isinstance(io, AsyncCheckpointIO) and io.checkpoint_io is not None:
+        return io.checkpoint_io
+    return io
+
+
+def in_background(io: CheckpointIO) -> bool:
+    """Return whether a plugin returns before it has written."""
+    return direct(io) is not io
 
 
 def keeps_everything(io: CheckpointIO) -> bool:
     """Whether a plugin is known to write a checkpoint as it is given. A custom one may drop or convert tensors."""
-    return type(direct(io)) in (WholeFiles, TorchCheckpointIO) and (direct(io) is io or type(io) is AsyncCheckpointIO)
+    if in_background(io) and type(io) is not AsyncCheckpointIO:
+        return False
+    return type(direct(io)) in (WholeFiles, TorchCheckpointIO)
 
 
 class Witness:
@@ -101,7 +108,7 @@ class Witness:
     """
 
     def __init__(self) -> None:
-        self._at_paths = False
+        self._writes_to_given_paths = False
 
     @refusing_os_errors()
     def watch(self, io: CheckpointIO, path: Any, write: Callable[[], None]) -> None:
@@ -110,23 +117,28 @@ class Witness:
         Raises:
             OSError: the file there is missing, cut short, or the old one.
         """
-        if type(io) is WholeFiles or direct(io) is not io:
-            return write()
+        if type(io) is WholeFiles or in_background(io):
+            write()
+            return
         before = addresses.info(path)
         write()
-        after, plain = addresses.info(path), type(io) is TorchCheckpointIO
-        written, is_file = after is not None, after is not None and after["type"] == "file"
-        if is_file and after is not None:
+        after = addresses.info(path)
+
+        is_lightnings = type(io) is TorchCheckpointIO
+        if after is None:
+            has_failed = is_lightnings or self._writes_to_given_paths
+        elif after["type"] == "file":
+            # Without a time or a version, the metadata of a new file may equal that of the old one.
             has_times = bool(after.keys() - {"name", "size", "type"})
-            written = not (has_times and after == before) and (not plain or addresses.is_whole(str(path)))
-        if not written and (self._at_paths or plain or is_file):
-            raise as_refusal(
-                OSError(
-                    f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
-                )
-            )
-        self._at_paths |= written
-        return None
+            is_old = has_times and after == before
+            has_failed = is_old or (is_lightnings and not addresses.is_whole(str(path)))
+        else:
+            has_failed = False
+        if has_failed:
+            message = f"{type(io).__name__} has reported no error, but has not written {path}; is it denied, or full?"
+            raise as_refusal(OSError(message))
+        if after is not None:
+            self._writes_to_given_paths = True
 
 
 def finish(io: CheckpointIO) -> None:
@@ -135,7 +147,7 @@ def finish(io: CheckpointIO) -> None:
     Raises:
         OSError: a file could not be written.
     """
-    if direct(io) is not io:
+    if in_background(io):
         io.teardown()
         AsyncCheckpointIO.__init__(io, direct(io))  # type: ignore[arg-type]  # Lightning 2.4 starts no new thread
 
@@ -148,18 +160,18 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
         path: A local path, with links followed, or an address that fsspec knows.
         write: Called with the temporary name.
     """
-    if not is_local(path):
-        part = f"{path}.part"
-        # After a kill it is the only whole copy, and is about to be overwritten.
-        if addresses.surviving(str(path)) == part:
-            addresses.copy(part, str(path))
-        write(part)
+    if is_local(path):
+        with _staged(path, write):
+            return
+    # A bucket cannot rename, so the file is copied. Until that has succeeded, readers take the part.
+    part = f"{path}.part"
+    if addresses.surviving(str(path)) == part:
+        # After a kill this is the only whole copy, and it is about to be overwritten.
         addresses.copy(part, str(path))
-        with suppress(OSError):  # the next save replaces it
-            addresses.remove(part)
-        return
-    with _staged(path, write):
-        pass
+    write(part)
+    addresses.copy(part, str(path))
+    with suppress(OSError):  # the next save replaces it
+        addresses.remove(part)
 
 
 def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> AbstractContextManager[None]:
@@ -170,11 +182,13 @@ def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> Abstract
 @contextmanager
 def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Iterator[None]:
     target = real(path)
-    folder, part = os.path.dirname(target), f"{target}.part"
+    folder = os.path.dirname(target)
+    part = f"{target}.part"
     os.makedirs(folder, exist_ok=True)
     try:
         write(part)
-        to_disk(part)  # before the rename, or a power cut could leave the name without contents
+        # This comes before the rename, or a power cut could leave the name without contents.
+        to_disk(part)
         yield
         os.replace(part, target)
     except BaseException:  # also Ctrl-C
@@ -195,15 +209,16 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
     """
     target = real(path)
     before = f"{target}.before"
-    folders = os.path.isdir(part) or os.path.isdir(target)
-    foreign = [n for n in os.listdir(target) if not _SHARDED.fullmatch(n)] if os.path.isdir(target) else []
-    if foreign:
-        raise IsADirectoryError(f"{path} has other files, such as {foreign[0]!r}: the checkpoint is at {part}")
+    if os.path.isdir(target):
+        for name in os.listdir(target):
+            if not _SHARDED.fullmatch(name):
+                raise IsADirectoryError(f"{path} has other files, such as {name!r}: the checkpoint is at {part}")
     for folder, _, files in os.walk(part):
         for name in files:
             to_disk(os.path.join(folder, name))
         to_disk(folder)
-    if not (folders and os.path.exists(target)):
+    are_files = not os.path.isdir(part) and not os.path.isdir(target)
+    if are_files or not os.path.exists(target):
         os.replace(part, target)
     elif not _swap(part, target):
         remove(before)
@@ -216,15 +231,20 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
 
 def _swap(one: str, other: str) -> bool:
     """Exchange two names atomically; False if the system cannot (Linux can, with most file systems)."""
-    swap = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
-    here, exchanged = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
-    return swap is not None and swap(here, os.fsencode(one), here, os.fsencode(other), exchanged) == 0
+    swap = None
+    if sys.platform == "linux":
+        swap = getattr(ctypes.CDLL(None), "renameat2", None)
+    if swap is None:
+        return False
+    return swap(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE) == 0
 
 
 def latest(path: Any) -> Any:
     """``path``, or the old version if the process was killed while :func:`exchange` replaced it."""
     before = f"{real(path)}.before"
-    return before if not os.path.exists(real(path)) and os.path.exists(before) else path
+    if not os.path.exists(real(path)) and os.path.exists(before):
+        return before
+    return path
 
 
 @refusing_os_errors()
@@ -239,7 +259,8 @@ def remove(path: str) -> None:
 @refusing_os_errors()
 def to_disk(path: str | os.PathLike[str]) -> None:
     """Write a file, or the names in a folder, from the system's cache to the disk."""
-    windows = sys.platform == "win32"  # which opens no folders, and syncs only what is open for writing
+    # Windows opens no folders, and syncs only what is open for writing.
+    windows = sys.platform == "win32"
     if windows and os.path.isdir(path):
         return
     descriptor = os.open(path, os.O_RDWR if windows else os.O_RDONLY)
@@ -289,6 +310,16 @@ def _write(checkpoint: dict[str, Any], path: str) -> None:
         if reason is None:
             raise
         raise as_refusal(OSError(reason.errno, f"{os.strerror(reason.errno or 0)}: {path} is not written")) from error
+
+
+def _write_to_address(checkpoint: dict[str, Any], address: str) -> None:
+    with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as folder:
+        file = os.path.join(folder, "copy.ckpt")
+        _write(checkpoint, file)
+        if _OF_ONE_SAVE.fullmatch(address):
+            addresses.upload(file, address)
+        else:
+            replace(address, lambda part: addresses.upload(file, part))
 
 
 def is_local(path: str | os.PathLike[str]) -> bool:
