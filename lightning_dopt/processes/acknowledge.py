@@ -30,9 +30,10 @@ class Acknowledgment:
             return
         reader, writer = socket.socketpair()
         writer.setblocking(False)
-        other = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-        if other != -1:  # an event loop needs it
-            signal.set_wakeup_fd(other)
+        previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        if previous != -1:
+            # A process has only one such socket, and an event loop is using it.
+            signal.set_wakeup_fd(previous)
             reader.close()
             writer.close()
             return
@@ -57,15 +58,15 @@ class Acknowledgment:
         if writer is None or writer not in _listening:
             return
         _listening.remove(writer)
-        other = signal.set_wakeup_fd(-1)
-        if other != writer.fileno():
-            signal.set_wakeup_fd(other)
+        previous = signal.set_wakeup_fd(-1)
+        if previous != writer.fileno():
+            signal.set_wakeup_fd(previous)
         with writer:
             writer.shutdown(socket.SHUT_WR)  # forked workers of a loader may still hold the socket
 
 
 def _forget() -> None:
-    """In a forked process, whose signals are not those of the rank."""
+    """Stop listening in a forked process, since its signals are not those of the rank."""
     if _listening:
         _listening.clear()
         signal.set_wakeup_fd(-1)

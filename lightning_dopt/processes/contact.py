@@ -17,9 +17,9 @@ _BEAT = 2.0
 """Seconds between two heartbeats."""
 MISSED = 6.0
 """Seconds without a heartbeat after which a rank counts as silent."""
-_MOST = 64
+_MAX_RANKS = 64
 """Ranks up to which there are heartbeats. Rank 0 reads each of them."""
-_CALL = 5.0
+_CONNECT_SECONDS = 5.0
 """Seconds for a new connection to the store."""
 _LOST = "dopt/lost"
 ADVICE = f"Start all machines again, or use {rendezvous.HOST_AND_JOIN}, which survive this"
@@ -38,11 +38,13 @@ class Contact:
     """
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
-        self.store, self.rank, self.size = store, rank, size
+        self.store = store
+        self.rank = rank
+        self.size = size
         self._address = (store.host, store.port)
         self._heard: dict[int, float] = {}
         self._counts: dict[int, int] = {}
-        self._next = 0.0
+        self._next_beat = 0.0
         self._calling = threading.Lock()
         self._cause: str | None = None
 
@@ -67,9 +69,9 @@ class Contact:
 
     def beat(self, now: float) -> None:
         """Send or read heartbeats if they are due. Blocks while the link drops packets."""
-        if now < self._next or self.size > _MOST:
+        if now < self._next_beat or self.size > _MAX_RANKS:
             return
-        self._next = now + _BEAT
+        self._next_beat = now + _BEAT
         if self.rank != 0:
             self.store.add(f"dopt/beat/{self.rank}", 1)
             self._heard[0] = time.monotonic()
@@ -77,6 +79,7 @@ class Contact:
         for other in range(1, self.size):
             count = int(self.store.add(f"dopt/beat/{other}", 0))
             if count < 0:
+                # That rank has called end().
                 self._heard.pop(other, None)
             elif count != self._counts.get(other):
                 self._heard[other] = now
@@ -90,8 +93,8 @@ class Contact:
         """On rank 0, name the rank that has reported a lost connection; empty if none has."""
         if self.rank != 0 or not self.store.check([_LOST]):
             return ""
-        whom = rendezvous.named([int(self.store.get(_LOST))], self.rank, self.size)
-        return f"{whom}, which has lost its connection to this machine. {ADVICE}"
+        named = rendezvous.named([int(self.store.get(_LOST))], self.rank, self.size)
+        return f"{named}, which has lost its connection to this machine. {ADVICE}"
 
     def call_back(self) -> str:
         """After the connection to the store has broken, try a new one and report the loss on it.
@@ -105,16 +108,19 @@ class Contact:
             return self._cause
 
     def _call(self) -> str:
-        whom = f"rank 0 at {self._address[0]}"
+        host, _ = self._address
+        named = f"rank 0 at {host}"
         try:
-            socket.create_connection(self._address, _CALL).close()  # the store itself would not tell why it fails
+            socket.create_connection(
+                self._address, _CONNECT_SECONDS
+            ).close()  # the store itself would not tell why it fails
         except (ConnectionRefusedError, ConnectionResetError):
             return ""
         except OSError:
-            return f"{whom}: the connection to it is lost, and a new one gets no answer. {ADVICE}"
+            return f"{named}: the connection to it is lost, and a new one gets no answer. {ADVICE}"
         with suppress(RuntimeError):
-            store = dist.TCPStore(*self._address, timeout=timedelta(seconds=_CALL))  # type: ignore[attr-defined]
+            store = dist.TCPStore(*self._address, timeout=timedelta(seconds=_CONNECT_SECONDS))  # type: ignore[attr-defined]
             store.set(_LOST, str(self.rank))
             store.check([_LOST])  # set() does not wait until it has arrived
-            return f"{whom}, which still runs: the connection to it was lost. {ADVICE}"
+            return f"{named}, which still runs: the connection to it was lost. {ADVICE}"
         return ""

@@ -57,8 +57,10 @@ def answers(where: str, rank: int, step: int, watch: Watch | None) -> Iterator[N
         if not _private.is_lost_connection(error):
             raise
         waited = time.perf_counter() - start
-        who = watch.diagnose(where, step) if watch is not None else ""
-        raise SyncError(no_answer(rank, step, where, who or "some rank", waited, error)) from error
+        missing = ""
+        if watch is not None:
+            missing = watch.diagnose(where, step)
+        raise SyncError(no_answer(rank, step, where, missing or "some rank", waited, error)) from error
     finally:
         if watch is not None:
             watch.collective = None

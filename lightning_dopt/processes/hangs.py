@@ -28,17 +28,22 @@ class Hangs:
     """
 
     def __init__(self, watch: Watch, waiting: Callable[[], Waiting | None], after: float) -> None:
-        self.watch, self.waiting, self.after = watch, waiting, after
+        self.watch = watch
+        self.waiting = waiting
+        self.after = after
         self._place: Waiting | None = None
         self._since = 0.0
-        self._noted, self._printed = False, False
+        self._noted = False
+        self._printed = False
         self._note("")
 
     def check(self) -> None:
         """Compare the current message with that of the last call."""
         place = self.watch.collective or self.waiting()
         if place is not self._place:  # by identity: an equal place may be a new wait
-            self._place, self._since, self._printed = place, time.monotonic(), False
+            self._place = place
+            self._since = time.monotonic()
+            self._printed = False
             if self._noted:
                 self._note("")
             return
@@ -66,10 +71,14 @@ class Hangs:
         self._printed = bool(notes)
 
     def _read(self) -> dict[int, Waiting]:
-        store, notes = self.watch.store, {}
+        store = self.watch.store
+        notes = {}
         for rank in range(self.watch.size):
             key = f"dopt/hang/{rank}"
-            text = store.get(key).decode() if store.check([key]) else ""  # get() blocks while the key is missing
+            # get() would block while the key is missing.
+            if not store.check([key]):
+                continue
+            text = store.get(key).decode()
             if text:
                 step, where, ranks = json.loads(text)
                 notes[rank] = Waiting(step, where, tuple(ranks))
@@ -87,14 +96,17 @@ def describe(notes: Mapping[int, Waiting], size: int) -> str:
         The ranks that do not wait although others need them, with the first step and sync that needs them. If all ranks that are
         needed wait themselves: where each of them waits.
     """
-    needed = {j for waiting in notes.values() for j in waiting.ranks or range(size)}
+    needed: set[int] = set()
+    for waiting in notes.values():
+        # A wait that names no ranks is one for all.
+        needed.update(waiting.ranks or range(size))
     missing = sorted(needed - notes.keys())
     if missing:
         first = min(w for w in notes.values() if not w.ranks or set(w.ranks) & set(missing))
         return f"{len(notes)} rank(s) wait for rank(s) {_listed(missing)} at step {first.step}, {first.where}"
     places: dict[tuple[int, str], list[int]] = {}
     for rank, waiting in sorted(notes.items()):
-        places.setdefault(waiting[:2], []).append(rank)
+        places.setdefault((waiting.step, waiting.where), []).append(rank)
     texts = [f"rank(s) {_listed(ranks)} at step {step}, {where}" for (step, where), ranks in sorted(places.items())]
     return f"all ranks wait for messages: {'; '.join(texts)}"
 

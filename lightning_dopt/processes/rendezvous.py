@@ -32,6 +32,8 @@ _REMEDY = (
 )
 _PROBE = 10.0
 """Seconds to connect to a port. TCP tries four times within them."""
+_MAX_NAMED = 4
+"""Ranks that a message names one by one."""
 
 addresses: dict[int, str] = {}
 """The address of each rank of the default process group; empty if they are on one machine."""
@@ -52,7 +54,7 @@ class Place:
     def of_strategy(cls, strategy: Any) -> Place:
         """Return the place of a strategy of Lightning or Fabric that knows its rank."""
         cluster = strategy.cluster_environment
-        # Lightning would look for a new free port, at which ranks that are connected already never meet.
+        # Once the ranks are connected, asking Lightning would make it choose a new free port, which they do not use.
         port = int(os.environ.get("MASTER_PORT", "0")) if dist.is_initialized() else cluster.main_port
         return cls(strategy.global_rank, strategy.world_size, cluster.main_address, port, strategy.num_nodes == 1)
 
@@ -69,7 +71,9 @@ class Place:
 
     def __str__(self) -> str:
         """Return the address, with its port if that is known."""
-        return f"{self.address}:{self.port}" if self.port else self.address
+        if not self.port:
+            return self.address
+        return f"{self.address}:{self.port}"
 
 
 @contextmanager
@@ -87,18 +91,22 @@ def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Ite
     if place is None:
         yield
         return
-    began, blocked = time.monotonic(), ""
-    whom = _absent(place)
+    began = time.monotonic()
+    blocked = ""
+    awaited = _awaited_at_start(place)
     try:
         if not dist.is_initialized():
             addresses.clear()
         if not (dist.is_initialized() or place.one_machine):
-            with waiting_for(place.rank, whom):
-                meeting = _Meeting(place, timeout)  # its server must live until torch has joined it
-                meeting.choose_interfaces()
-            blocked = meeting.try_ports(needs_gloo)
-            whom = f"the connections to {named([], place.rank, place.size)}"
-        with waiting_for(place.rank, f"{whom}: {blocked}" if blocked else whom):
+            with waiting_for(place.rank, awaited):
+                # This object has the server of the store, and must live until torch has joined that in the block.
+                check = _NetworkCheck(place, timeout)
+                check.choose_interfaces()
+            blocked = check.try_ports(needs_gloo)
+            awaited = f"the connections to {named([], place.rank, place.size)}"
+        if blocked:
+            awaited += f": {blocked}"
+        with waiting_for(place.rank, awaited):
             yield
     except (RuntimeError, dist.DistError) as error:
         if isinstance(error, SyncError) or not _private.is_lost_connection(error):
@@ -140,29 +148,40 @@ def apart(size: int) -> bool:
 
 def named(ranks: list[int], rank: int, size: int) -> str:
     """Name some ranks with their addresses; no ranks means all but ``rank``."""
-    ranks = ranks or [other for other in range(size) if other != rank]
-    names = [f"rank {other} at {addresses[other]}" if other in addresses else f"rank {other}" for other in ranks[:4]]
-    more = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
-    return ", ".join(names) + more
+    if not ranks:
+        ranks = [other for other in range(size) if other != rank]
+    text = ", ".join(map(_with_address, ranks[:_MAX_NAMED]))
+    if len(ranks) > _MAX_NAMED:
+        text += f" and {len(ranks) - _MAX_NAMED} more"
+    return text
 
 
-def _absent(place: Place) -> str:
-    advice = "start every machine with this MASTER_ADDR and MASTER_PORT, and with its own NODE_RANK"
+def _with_address(rank: int) -> str:
+    if rank in addresses:
+        return f"rank {rank} at {addresses[rank]}"
+    return f"rank {rank}"
+
+
+def _awaited_at_start(place: Place) -> str:
+    """Describe the ranks that this one waits for at the start."""
     if place.rank == 0:
-        whom = f"{named([], 0, place.size)} to connect to {place}"
+        text = f"{named([], 0, place.size)} to connect to {place}"
     elif place.size == 2:
-        whom = f"rank 0 at {place}"
+        text = f"rank 0 at {place}"
     else:
-        whom = f"rank 0 at {place}, or for other ranks to connect there"
-    return whom if place.one_machine else f"{whom}; {advice}"
+        text = f"rank 0 at {place}, or for other ranks to connect there"
+    if not place.one_machine:
+        text += "; start every machine with this MASTER_ADDR and MASTER_PORT, and with its own NODE_RANK"
+    return text
 
 
-class _Meeting:
-    """The ranks at the store, before there is a process group."""
+class _NetworkCheck:
+    """Checks the network between the ranks through the store, before there is a process group."""
 
     def __init__(self, place: Place, timeout: timedelta) -> None:
         self.place = place
-        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = place.address, str(place.port)
+        os.environ["MASTER_ADDR"] = place.address
+        os.environ["MASTER_PORT"] = str(place.port)
         self.store, _, _ = next(rendezvous("env://", place.rank, place.size, timeout=timeout))
         # The store of torchrun's agent still has the keys of earlier starts.
         self._start = (self.store.add("dopt/arrivals", 1) - 1) // place.size
@@ -170,10 +189,11 @@ class _Meeting:
 
     def _gather(self, name: str, value: Any) -> list[Any]:
         """Return the values of all ranks. Rank 0 collects them, so that every other rank needs only two requests."""
-        key, rank = f"dopt/start/{self._start}/{name}", self.place.rank
-        self.store.set(f"{key}/{rank}", json.dumps(value))
-        if rank == 0:
-            self.store.set(key, json.dumps([json.loads(self.store.get(f"{key}/{k}")) for k in range(self.place.size)]))
+        key = f"dopt/start/{self._start}/{name}"
+        self.store.set(f"{key}/{self.place.rank}", json.dumps(value))
+        if self.place.rank == 0:
+            values = [json.loads(self.store.get(f"{key}/{rank}")) for rank in range(self.place.size)]
+            self.store.set(key, json.dumps(values))
         return list(json.loads(self.store.get(key)))
 
     def choose_interfaces(self) -> None:
@@ -196,15 +216,8 @@ class _Meeting:
         """
         if not self._apart:
             return ""
-        rank, size = self.place.rank, self.place.size
-        with ExitStack() as stack:
-            ports = self._gather("ports", _listen(stack, size))
-            addresses.update({k: port[0] for k, port in enumerate(ports) if port is not None})
-            others = range(1, size) if rank == 0 else [0]
-            with ThreadPoolExecutor(64) as pool:
-                reached = list(pool.map(_reaches, [ports[other] for other in others]))
-            missed = self._gather("missed", [other for other, ok in zip(others, reached, strict=True) if not ok])
-        failed = [(source, target) for source in range(size) for target in missed[source]]
+        size = self.place.size
+        failed = self._failed_connections()
         if not failed:
             return ""
         both = [(source, target) for source, target in failed if (target, source) in failed]
@@ -217,6 +230,21 @@ class _Meeting:
             self._leave()
             raise SyncError(cause)
         return cause
+
+    def _failed_connections(self) -> list[tuple[int, int]]:
+        """Try the connections, and return the source and the target of each that has failed on any rank."""
+        size = self.place.size
+        others = range(1, size) if self.place.rank == 0 else [0]
+        # The port stays open until all ranks have reported.
+        with ExitStack() as stack:
+            endpoints = self._gather("ports", _listen(stack, size))
+            for rank, endpoint in enumerate(endpoints):
+                if endpoint is not None:
+                    addresses[rank], _ = endpoint
+            with ThreadPoolExecutor(64) as pool:
+                reached = list(pool.map(_reaches, [endpoints[other] for other in others]))
+            missed = self._gather("missed", [other for other, ok in zip(others, reached, strict=True) if not ok])
+        return [(source, target) for source in range(size) for target in missed[source]]
 
     def _leave(self) -> None:
         """Keep rank 0, with which the store ends, until all ranks have read the result."""
@@ -237,14 +265,17 @@ def _listen(stack: ExitStack, backlog: int) -> tuple[str, int] | None:
         server = stack.enter_context(socket.create_server((address, 0), family=family, backlog=backlog))
     except OSError:  # the host name stands for an address of no interface; gloo then looks for another
         return None
-    return address, server.getsockname()[1]
+    _, port, *_ = server.getsockname()
+    return address, port
 
 
-def _reaches(port: tuple[str, int] | None) -> bool:
-    if port is None:
+def _reaches(endpoint: tuple[str, int] | None) -> bool:
+    """Return whether a connection succeeds. A rank that could open no port counts as reachable."""
+    if endpoint is None:
         return True
+    address, port = endpoint
     try:
-        socket.create_connection((port[0], port[1]), _PROBE).close()
+        socket.create_connection((address, port), _PROBE).close()
     except OSError:
         return False
     return True

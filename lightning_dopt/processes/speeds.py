@@ -20,9 +20,12 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.processes import rendezvous
 
-_WARM_UP, _STEPS = 2, 9
-"""Steps that are left out at the start, and steps that are timed then."""
-_RATIO, _SECONDS = 1.5, 0.05
+_WARM_UP = 2
+"""Steps that are left out at the start."""
+_STEPS = 9
+"""Steps that are timed after those."""
+_RATIO = 1.5
+_SECONDS = 0.05
 """How much longer the slowest step must be than the fastest, as a factor and in seconds."""
 _PATIENCE = 600
 """Seconds to wait for the times of the other ranks."""
@@ -75,17 +78,20 @@ def describe(ranks: Sequence[tuple[str, float]]) -> str:
     Args:
         ranks: The machine of each rank, and its seconds of computing per step.
     """
-    last: dict[str, int] = {}  # a machine is as fast as its slowest rank
-    for rank, (machine, seconds) in enumerate(ranks):
-        if machine not in last or seconds > ranks[last[machine]][1]:
-            last[machine] = rank
-    ordered = sorted(last.values(), key=lambda rank: ranks[rank][1])
+    machines = [machine for machine, _ in ranks]
+    seconds = [own for _, own in ranks]
+    # A machine is as fast as its slowest rank.
+    slowest_of: dict[str, int] = {}
+    for rank, machine in enumerate(machines):
+        if machine not in slowest_of or seconds[rank] > seconds[slowest_of[machine]]:
+            slowest_of[machine] = rank
+    ordered = sorted(slowest_of.values(), key=lambda rank: seconds[rank])
     fast, slow = ordered[0], ordered[-1]
-    least, most = ranks[fast][1], ranks[slow][1]
+    least, most = seconds[fast], seconds[slow]
     if most < _RATIO * least or most - least < _SECONDS:
         return ""
-    alone = sum(machine == ranks[fast][0] for machine, _ in ranks)
-    gain = len(ranks) / most * least / alone
+    ranks_of_fast_machine = machines.count(machines[fast])
+    gain = len(ranks) / most * least / ranks_of_fast_machine
     return (
         f"{rendezvous.named([slow], fast, len(ranks))} computes a step in {most:.2f} s, and rank {fast} in {least:.2f} s. "
         f"All wait for the slowest, so this run trains on {gain:.2f} times the batches per second of the machine of rank "

@@ -63,39 +63,47 @@ class StopSignal:
         exchange_now: Callable[[bool], bool] | None = None,
         alone: Callable[[], bool] = bool,
     ) -> None:
-        self.trainer, self.syncs_next, self.exchange, self.late = trainer, syncs_next, exchange, late
+        self.trainer = trainer
+        self.syncs_next = syncs_next
+        self.exchange = exchange
+        self.late = late
         self.exchange_now = None if late else exchange_now
         self.alone = alone
         self.saving = False
         """Whether this rank saves for a requeue now."""
-        self._pending: Callable[[], bool] | None = None
-        self._timer: threading.Timer | None = None
-        self._tries = 0
-        self._is_due: Callable[[], bool] | None = None
-        self._warned: float | None = None
-        self._saved = -ONCE
-        self._signaled: float | None = None
         self.agreed = False
         """Whether all ranks have agreed to stop."""
-        self._undo = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         self._interrupted = False
-        # Only the main thread may set a signal handler.
-        several = trainer.world_size > 1 and threading.current_thread() is threading.main_thread()
+        """Whether Ctrl-C was pressed."""
+        self._signaled_at: float | None = None
+        self._warned_at: float | None = None
+        self._saved_at = -ONCE
+        self._tries = 0
+        self._pending: Callable[[], bool] | None = None
+        self._is_agreed_step: Callable[[], bool] | None = None
+        self._timer: threading.Timer | None = None
+
+        self._undo_sigterm = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
-        if several and signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # a handler of the user stays
+        may_set_handler = threading.current_thread() is threading.main_thread()
+        has_custom_handler = signal.getsignal(signal.SIGINT) is not signal.default_int_handler
+        if trainer.world_size > 1 and may_set_handler and not has_custom_handler:
             signal.signal(signal.SIGINT, self._on_interrupt)
             lines[signal.SIGINT] = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
-        self._acknowledgment = Acknowledgment(lines if trainer.local_rank == 0 else {})
+        if trainer.local_rank != 0:
+            # One rank of each machine prints.
+            lines = {}
+        self._acknowledgment = Acknowledgment(lines)
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
 
     def agree_through_store(self, watch: Watch, step: Callable[[], int]) -> None:
         """Let ranks find a step between two syncs, once a signal is :data:`STOP_EARLY` seconds old. Collective."""
         agreement = StepAgreement(store_of_run(), watch.rank, watch.size, PATIENCE, self._is_overdue)
         watch.poll_signals = agreement.poll
-        self._is_due = lambda: agreement.is_due(step())
+        self._is_agreed_step = lambda: agreement.is_due(step())
 
     def _is_overdue(self) -> bool:
-        return self._signaled is not None and time.monotonic() - self._signaled > STOP_EARLY
+        return self._signaled_at is not None and time.monotonic() - self._signaled_at > STOP_EARLY
 
     def undo(self) -> None:
         """Restore the signal handlers after ``fit``.
@@ -104,7 +112,7 @@ class StopSignal:
             KeyboardInterrupt: Ctrl-C was pressed after the last step.
         """
         self._acknowledgment.close()
-        self._undo()
+        self._undo_sigterm()
         self._undo_requeue()
         if self._timer is not None:
             self._timer.cancel()
@@ -117,12 +125,12 @@ class StopSignal:
     @property
     def requeues(self) -> bool:
         """Whether SLURM has warned this rank, and the job has not been saved since."""
-        return self._warned is not None
+        return self._warned_at is not None
 
     @property
     def noted(self) -> bool:
         """Whether this rank has got a signal that it has not yet exchanged with the others."""
-        return self._signaled is not None or self.requeues
+        return self._signaled_at is not None or self.requeues
 
     def requeue(self) -> None:
         """Save, and let SLURM start the job again. Collective."""
@@ -131,18 +139,21 @@ class StopSignal:
             self._requeue()
         finally:
             self.saving = False
-        self._warned, self._saved = None, time.monotonic()
+        # In this order, a warning between the two lines is not taken for a new one.
+        self._saved_at = time.monotonic()
+        self._warned_at = None
 
     def _on_warning(self, signum: int, frame: object) -> None:
-        if self._warned is None and time.monotonic() - self._saved > ONCE:
-            self._warned = time.monotonic()
+        if self._warned_at is None and time.monotonic() - self._saved_at > ONCE:
+            self._warned_at = time.monotonic()
             if self.trainer.local_rank == 0:
                 say("SLURM has warned of the time limit: all ranks save after the same step, and the job is requeued.")
 
     def _on_interrupt(self, signum: int, frame: object) -> None:
         if self._interrupted:
             raise KeyboardInterrupt
-        self._interrupted, self._signaled = True, time.monotonic()
+        self._interrupted = True
+        self._signaled_at = time.monotonic()
         self._acknowledgment.tell(signum)
         if self._timer is None:
             # A second Ctrl-C, in case ranks cannot agree.
@@ -151,9 +162,9 @@ class StopSignal:
             self._timer.start()
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        if self._signaled is not None:
+        if self._signaled_at is not None:
             return
-        self._signaled = time.monotonic()
+        self._signaled_at = time.monotonic()
         self._acknowledgment.tell(signum)
         if self.trainer.world_size == 1:
             _private.received_sigterm(self.trainer)
@@ -169,11 +180,14 @@ class StopSignal:
             KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
             SyncError: another rank does not answer after a signal.
         """
-        if self._warned is not None and self.alone():
+        if self._warned_at is not None and self.alone():
             self.requeue()
-        stop = self._is_due is not None and self._is_due()
-        if not stop:
-            stop = self._exchanged() if self.syncs_next() else self._exchanged_early()
+        if self._is_agreed_step is not None and self._is_agreed_step():
+            stop = True
+        elif self.syncs_next():
+            stop = self._agree_at_sync()
+        else:
+            stop = self._agree_between_syncs()
         self.agreed = stop
         if stop and self._interrupted:
             raise KeyboardInterrupt
@@ -183,26 +197,33 @@ class StopSignal:
 
     def _gives_up(self) -> bool:
         """Whether this rank stops alone, after another try to agree on SIGTERM."""
-        if self._signaled is None or self._interrupted or self._is_due is not None:
+        if self._signaled_at is None or self._interrupted or self._is_agreed_step is not None:
             return False
         self._tries += 1
-        return time.monotonic() - self._signaled > PATIENCE and (not self.late or self._tries > LATE_BATCHES)
+        if self.late and self._tries <= LATE_BATCHES:
+            return False
+        return time.monotonic() - self._signaled_at > PATIENCE
 
-    def _exchanged(self) -> bool:
+    def _agree_at_sync(self) -> bool:
+        """Exchange before a step with a sync, and return whether all ranks stop."""
         if self._pending is not None:
-            stop, self._pending = self._pending(), None
+            stop = self._pending()
+            self._pending = None
             if stop:
                 return True
-        pending = self.exchange(self._signaled is not None)
+        pending = self.exchange(self._signaled_at is not None)
         if not self.late:
             return pending()
         self._pending = pending
         return False
 
-    def _exchanged_early(self) -> bool:
-        if self.exchange_now is None or (self._signaled is None and self._warned is None):
+    def _agree_between_syncs(self) -> bool:
+        """Exchange now if a signal cannot wait for the next sync, and return whether all ranks stop."""
+        if self.exchange_now is None or (self._signaled_at is None and self._warned_at is None):
             return False
         now = time.monotonic()
         stop = self._is_overdue()
-        save = self._warned is not None and now - self._warned > REQUEUE_PATIENCE
-        return (stop or save) and self.exchange_now(stop)
+        save = self._warned_at is not None and now - self._warned_at > REQUEUE_PATIENCE
+        if not (stop or save):
+            return False
+        return self.exchange_now(stop)

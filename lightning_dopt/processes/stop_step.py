@@ -35,10 +35,14 @@ class StepAgreement:
     """
 
     def __init__(self, store: Any, rank: int, size: int, patience: float, wants_to_stop: Callable[[], bool]) -> None:
-        self._store, self._rank, self._size, self._patience = store, rank, size, patience
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self._patience = patience
         self._wants_to_stop = wants_to_stop
         self._lock = threading.Lock()
         self._passed = -1
+        """The last step after which this rank has asked whether to stop."""
         self._offered = False
         self._agreed: int | None = None
 
@@ -62,8 +66,10 @@ class StepAgreement:
         """
         if self._wants_to_stop():
             self._offer()
+        # Without the lock, the thread could offer the very step that this rank is passing.
         with self._lock:
-            if not self._offered or steps == self._passed:  # ranks stop in the first call after a step
+            # Ranks stop only in the first call after a step.
+            if not self._offered or steps == self._passed:
                 self._passed = steps
                 return False
         if self._agreed is None:

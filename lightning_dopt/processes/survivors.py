@@ -35,15 +35,18 @@ class Survivors:
         Raises:
             SyncError: that rank is lost.
         """
-        got = self.collect(obj if self.world.rank == src else None)
-        if src not in got:
+        sent = obj if self.world.rank == src else None
+        received = self.collect(sent)
+        if src not in received:
             raise SyncError(f"rank {self.world.rank}, step {self.world.step}: broadcast from rank {src}, which is lost")
-        return got[src]
+        return received[src]
 
     def any_or_all(self, decision: bool, every: bool) -> bool:
         """Whether ``decision`` is true on all surviving ranks, or with ``every=False`` on any."""
         votes = self.collect(bool(decision)).values()
-        return all(votes) if every else any(votes)
+        if every:
+            return all(votes)
+        return any(votes)
 
     def reduce(self, tensor: Tensor, operation: Any) -> Tensor:
         """Take the mean, sum, maximum or minimum over the surviving ranks, in place.
@@ -51,13 +54,17 @@ class Survivors:
         Raises:
             ValueError: another operation.
         """
-        name = "mean" if operation is None else str(operation).lower().rpartition(".")[2]
+        name = "mean"
+        if operation is not None:
+            # The operation is a name, or a member of an enumeration such as ReduceOp.SUM.
+            _, _, name = str(operation).lower().rpartition(".")
         if name not in OPERATIONS:
             raise RefusalError(
                 f"reduce(reduce_op={operation!r}): with on_lost_peer='continue' use mean, sum, max or min"
             )
         rows = self.all_gather(tensor)
-        rows = rows if rows.is_floating_point() or name != "mean" else rows.double()
+        if name == "mean" and not rows.is_floating_point():
+            rows = rows.double()
         return tensor.copy_(getattr(rows, OPERATIONS[name])(0))
 
     def all_gather(self, tensor: Tensor) -> Tensor:
@@ -67,19 +74,16 @@ class Survivors:
     def collect(self, obj: Any) -> dict[int, Any]:
         """The objects of all surviving ranks, by rank."""
         mine = plain.pack(obj)
-        got: dict[int, Tensor] = {}
+        received: dict[int, Tensor] = {}
+
+        def receive(rank: int, sent: Tensor) -> None:
+            received[rank] = sent.clone()
 
         def answer() -> Tensor:
-            return plain.pack(got)
+            return plain.pack(received)
 
-        pending = self.world.rank_zero_collective(
-            mine,
-            lambda j, sent: got.__setitem__(j, sent.clone()),
-            answer,
-            plain.unpack,
-            LABEL,
-        )
-        return {j: plain.unpack(sent) for j, sent in pending.wait().items()}
+        pending = self.world.rank_zero_collective(mine, receive, answer, plain.unpack, LABEL)
+        return {rank: plain.unpack(sent) for rank, sent in pending.wait().items()}
 
 
 def warn_of_launcher(creates_processes: bool) -> None:
@@ -88,9 +92,13 @@ def warn_of_launcher(creates_processes: bool) -> None:
     Args:
         creates_processes: Whether Lightning itself starts more than one on this node.
     """
-    who = "Lightning" if creates_processes else "torchrun" if "TORCHELASTIC_RUN_ID" in os.environ else None
-    if who is not None:
-        rank_zero_warn(
-            f"on_lost_peer='continue': {who} ends all processes that it started as soon as one of them fails; start each "
-            "by hand or with srun --kill-on-bad-exit=0"
-        )
+    if creates_processes:
+        launcher = "Lightning"
+    elif "TORCHELASTIC_RUN_ID" in os.environ:
+        launcher = "torchrun"
+    else:
+        return
+    rank_zero_warn(
+        f"on_lost_peer='continue': {launcher} ends all processes that it started as soon as one of them fails; start each "
+        "by hand or with srun --kill-on-bad-exit=0"
+    )

@@ -9,18 +9,29 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
+from typing import Any
 
 from lightning_dopt.comm import SyncError, groups, reminder
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.lightning import _private
 from lightning_dopt.processes import contact, rendezvous
+from lightning_dopt.processes.notes import Notes
 
-T = TypeVar("T")
 _LAST_STEP = 90.0
 """Seconds that a rank gets to end its step after the loss of another machine, so that it can save."""
 SECONDARY = ("SyncError", "DistBackendError", "DistNetworkError", "DistStoreError")
 """Errors that another rank's failure causes."""
+
+
+@dataclass
+class _LastRead:
+    """The notes as the thread of a :class:`Watch` has last read them."""
+
+    number: int = -1
+    failed: dict[int, str] = field(default_factory=dict)
+    resting: dict[int, str] = field(default_factory=dict)
+    has_store: bool = True
 
 
 class Watch:
@@ -60,9 +71,16 @@ class Watch:
         waiting_step: Callable[[], int | None] = lambda: None,
         waits: Callable[[], Waiting | None] = lambda: None,
     ) -> None:
-        self.store, self.rank, self.size, self.tolerant = store, rank, size, tolerant
-        self.grace, self.poll, self.patience, self.linger = grace, poll, patience, linger
-        self.waiting_step, self.waits = waiting_step, waits
+        self.store = store
+        self.rank = rank
+        self.size = size
+        self.tolerant = tolerant
+        self.grace = grace
+        self.poll = poll
+        self.linger = linger
+        self.waiting_step = waiting_step
+        self.waits = waits
+        self._notes = Notes(store, rank, size, patience)
         self._contact: contact.Contact | None = None
         self._lost = ""
         """The rank to which the connection is lost, in words."""
@@ -75,7 +93,6 @@ class Watch:
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         self._silent: list[int] = []
-        self._mute_until = 0.0
         self.collective: Waiting | None = None
         """The collective outside the plan that this rank waits for."""
         self.on_poll: Callable[[], None] = lambda: None
@@ -88,10 +105,7 @@ class Watch:
         if self.store is None or self.size == 1:
             return
         with contextlib.suppress(Exception):
-            for kind in ("failed", "waiting", "resting"):
-                self.store.delete_key(f"dopt/{kind}/{self.rank}")
-            self.store.delete_key("dopt/silent")
-            self.store.add("dopt/notes", 1)  # a rank that has started earlier may have read them, and would end
+            self._notes.clear()
             self._contact = contact.Contact.of(self.store, self.rank, self.size)
             if self._contact is not None:
                 self._contact.begin()
@@ -114,8 +128,12 @@ class Watch:
 
     def failed(self, error: BaseException, step: int) -> None:
         """Note the first line of an error that this rank raised at ``step``."""
-        first = (str(error).splitlines() or [""])[0]
-        number = self._note("failed", f"{step}|{type(error).__name__}{': ' if first else ''}{first}")
+        text = type(error).__name__
+        lines = str(error).splitlines()
+        if lines and lines[0]:
+            text += f": {lines[0]}"
+        number = self._notes.write("failed", f"{step}|{text}")
+        # The store ends with rank 0, and the other ranks still need it to find the cause.
         if self.rank == 0 and number and type(error).__name__ in SECONDARY:
             self._wait_for_readers(number)
 
@@ -134,54 +152,64 @@ class Watch:
 
     def _wait_for_readers(self, number: int) -> None:
         """Wait until all living ranks have read a note, or have noted failures themselves."""
+        notes = self._notes
+
+        def informed_or_dead() -> set[int]:
+            return {self.rank, *notes.readers(number), *notes.read("failed"), *notes.silent()}
+
         deadline = time.monotonic() + self.linger
         with contextlib.suppress(Exception):
             while time.monotonic() < deadline:
-                informed = self._ask(lambda: self._living(number) | self._read("failed").keys() | set(self._dead()))
-                if len(informed | {self.rank}) == self.size:
+                if len(notes.with_timeout(informed_or_dead)) == self.size:
                     return
                 time.sleep(0.05)
 
     @contextlib.contextmanager
     def resting(self, steps: int) -> Iterator[None]:
         """Within the block, note that this rank has no more batches after ``steps`` steps and waits for all ranks."""
-        self._note("resting", str(steps))
+        self._notes.write("resting", str(steps))
         yield
-        self._note("resting", "")
+        self._notes.write("resting", "")
 
     def diagnose(self, label: str, step: int) -> str:
         """Say in words which rank is missing after failed communication; empty if that is unknown."""
         self._has_noticed = True
-        number = self._note("waiting", f"{step}|{label}")
+        number = self._notes.write("waiting", f"{step}|{label}")
         if self.store is None:
             return ""
+        # The thread of each living rank confirms the note at its next poll.
         deadline = time.monotonic() + 2.0 + self.poll
-        others = set(range(self.size)) - {self.rank}
-        waiters, living = set[int](), set[int]()
+        notes = self._notes
+        waiters: set[int] = set()
+        living: set[int] = set()
         while time.monotonic() < deadline:
             if self._lost:
                 return self._lost
             try:
-                notes, dead = self._ask(lambda: (self._read("failed"), self._dead()))
-                waiters = self._ask(lambda: set(self._read("waiting"))) | notes.keys()
-                living = self._ask(lambda: self._living(number)) | waiters
+                failed, dead = notes.with_timeout(lambda: (notes.read("failed"), notes.silent()))
+                waiters = notes.with_timeout(lambda: set(notes.read("waiting"))) | failed.keys()
+                living = notes.with_timeout(lambda: notes.readers(number)) | waiters
             except TimeoutError:
                 return "rank 0 (stopped, or cut off from this rank)"
             except Exception:
-                return self._named(self._silent) or self._why_no_store()
-            causes = {r: n for r, n in notes.items() if r != self.rank and not _secondary(n)}
-            if causes:
-                rank, note = min(causes.items())
-                at, _, text = note.partition("|")
-                when = f"at step {at}" if int(at) else "before the first step"
-                return f"rank {rank}, which failed {when} with {text}"
+                if self._silent:
+                    return self._describe_dead(self._silent)
+                return self._why_no_store()
+            for rank, note in sorted(failed.items()):
+                if rank != self.rank and not _is_secondary(note):
+                    return _describe_failure(rank, note)
             if dead:
-                return self._named(dead)
+                return self._describe_dead(dead)
             time.sleep(0.1)
-        if others - living:
-            dead = sorted(others - living)
-            self._write("dopt/silent", ",".join(map(str, dead)))
-            return self._named(dead)
+        return self._diagnose_without_error(living, waiters)
+
+    def _diagnose_without_error(self, living: set[int], waiters: set[int]) -> str:
+        """Name the ranks that have given no sign of life, or else those that live but do not wait."""
+        others = set(range(self.size)) - {self.rank}
+        dead = sorted(others - living)
+        if dead:
+            self._notes.report_silent(dead)
+            return self._describe_dead(dead)
         late = ", ".join(map(str, sorted(others - waiters)))
         if not late:
             return ""
@@ -197,22 +225,22 @@ class Watch:
             or "rank 0, whose port is closed: it has ended, or a firewall rejects this machine"
         )
 
-    def _named(self, dead: list[int]) -> str:
+    def _describe_dead(self, dead: list[int]) -> str:
         how = "killed or stopped" if self._contact is None else "killed, stopped or cut off"
-        return f"rank(s) {', '.join(map(str, dead))} ({how})" if dead else ""
+        return f"rank(s) {', '.join(map(str, dead))} ({how})"
 
     # ------------------------------------------------------------------ lines while waiting
 
     def _silence(self) -> tuple[int, ...] | None:
-        """Return the ranks whose machines do not answer, if any."""
+        """Return the ranks on machines that do not answer, if any."""
         if self._contact is None or self._lost or (self.tolerant and self.rank == 0):
             return None
         return self._contact.silent(time.monotonic()) or None
 
     def _describe_silence(self, ranks: tuple[int, ...], seconds: float) -> str:
-        whom = rendezvous.named(list(ranks), self.rank, self.size)
+        named = rendezvous.named(list(ranks), self.rank, self.size)
         return (
-            f"[rank {self.rank}] has waited {seconds + contact.MISSED:.0f} s for any answer from {whom}: the link or that "
+            f"[rank {self.rank}] has waited {seconds + contact.MISSED:.0f} s for any answer from {named}: the link or that "
             "machine is down. The run continues if it answers again within the strategy's timeout"
         )
 
@@ -220,113 +248,73 @@ class Watch:
         """Return the communication that this rank waits for, unless a silent machine explains it."""
         if self._silence() is not None:
             return None
-        known, step = self.collective or self.waits(), self.waiting_step()
+        known = self.collective or self.waits()
+        step = self.waiting_step()
         if known is None and step is not None:
             return Waiting(step, "a sync")
         return known
 
     def _describe_wait(self, wait: Waiting, seconds: float) -> str:
-        whom = rendezvous.named(list(wait.ranks), self.rank, self.size)
-        return f"[rank {self.rank}] has waited {seconds:.0f} s for {whom} (step {wait.step}, {wait.where})"
-
-    # ------------------------------------------------------------------ the store
-
-    def _note(self, kind: str, text: str) -> int:
-        """Write a note of this rank. Returns the number of notes so far, or 0 if the store does not answer."""
-
-        def write() -> int:
-            self.store.set(f"dopt/{kind}/{self.rank}", text)
-            return int(self.store.add("dopt/notes", 1))
-
-        if self.store is not None:
-            with contextlib.suppress(Exception):  # the store lives on rank 0, which may be what failed
-                return self._ask(write)
-        return 0
-
-    def _living(self, number: int) -> set[int]:
-        """Ranks that have read the note with that number, and so are living."""
-        return {r for r, seen in self._read("seen").items() if int(seen) >= number}
-
-    def _dead(self) -> list[int]:
-        """Ranks that did not answer another one."""
-        text = self.store.get("dopt/silent").decode() if self.store.check(["dopt/silent"]) else ""
-        return [int(rank) for rank in text.split(",") if rank]
-
-    def _ask(self, question: Callable[[], T]) -> T:
-        """Read from the store with a timeout: the store itself would wait for a stopped process for ever."""
-        answers: list[T] = []
-        errors: list[Exception] = []
-
-        def ask() -> None:
-            try:
-                answers.append(question())
-            except Exception as error:
-                errors.append(error)
-
-        if time.monotonic() < self._mute_until:
-            raise TimeoutError("the store did not answer a moment ago")
-        # A daemon, since the question may never return.
-        thread = threading.Thread(target=ask, name="dopt-ask", daemon=True)
-        thread.start()
-        thread.join(self.patience)
-        if errors:
-            raise errors[0]
-        if not answers:
-            # Or each further question would cost `patience` and a thread.
-            self._mute_until = time.monotonic() + 10 * self.patience
-            raise TimeoutError(f"the store did not answer within {self.patience} s")
-        return answers[0]
-
-    def _write(self, key: str, value: str) -> None:
-        if self.store is not None:
-            with contextlib.suppress(Exception):  # the store lives on rank 0, which may be what failed
-                self._ask(lambda: self.store.set(key, value))
-
-    def _read(self, kind: str) -> dict[int, str]:
-        keys = {r: f"dopt/{kind}/{r}" for r in range(self.size)}
-        return {r: self.store.get(k).decode() for r, k in keys.items() if self.store.check([k])}
+        named = rendezvous.named(list(wait.ranks), self.rank, self.size)
+        return f"[rank {self.rank}] has waited {seconds:.0f} s for {named} (step {wait.step}, {wait.where})"
 
     # ------------------------------------------------------------------ the thread
 
     def _loop(self) -> None:
-        number, step = -1, None
-        failed, resting = dict[int, str](), dict[int, str]()
+        read = _LastRead()
+        step: int | None = None
         failed_at: float | None = None
-        has_store = True
         while not self._stop.wait(self.poll):
-            try:
-                # add(0) reads the counter without blocking.
-                if has_store and number != (number := int(self.store.add("dopt/notes", 0))):
-                    failed, resting = self._read("failed"), self._read("resting")
-                    self._silent = self._dead() or self._silent
-                    self.store.set(f"dopt/seen/{self.rank}", str(number))
-                if has_store and self._contact is not None:
-                    self._contact.beat(time.monotonic())
-                    if not self.tolerant:
-                        self._give_up(self._contact.reported() or self._unanswered(failed))
-            except Exception:
-                failed = {0: "|its process has ended"}
-                if self._contact is not None and not self._stop.is_set():
-                    has_store = False  # torch prints a stack for each request that fails
-                    self._give_up(self._contact.call_back())
-                    self._missing = self._lost or self._why_no_store()
-                    if self._lost:
-                        failed = {0: "|the connection to it is lost"}
-            step = self._out_of_step(step, resting)
-            if has_store:
+            if read.has_store:
+                try:
+                    self._poll_store(read)
+                except Exception:
+                    self._on_lost_store(read)
+            step = self._out_of_step(step, read.resting)
+            if read.has_store:
                 self.on_poll()
                 with contextlib.suppress(RuntimeError):  # the store has ended, which the next pass reports
                     self.poll_signals()
-            others = {r: n for r, n in failed.items() if r != self.rank and (r == 0 or not self.tolerant)}
-            if not others or self.saving:
+            fatal = {rank: note for rank, note in read.failed.items() if self._depends_on(rank)}
+            if not fatal or self.saving:
                 failed_at = None
             elif failed_at is None:
                 failed_at = time.monotonic()
             elif time.monotonic() - failed_at > self._grace():
-                self._end(others)
-        if has_store and self._contact is not None:
+                self._end(fatal)
+        if read.has_store and self._contact is not None:
             with contextlib.suppress(Exception):
                 self._contact.end()
+
+    def _poll_store(self, read: _LastRead) -> None:
+        """Read and confirm the notes if there are new ones, and exchange heartbeats."""
+        number = self._notes.count()
+        if number != read.number:
+            read.number = number
+            read.failed = self._notes.read("failed")
+            read.resting = self._notes.read("resting")
+            self._silent = self._notes.silent() or self._silent
+            self._notes.confirm(number)
+        if self._contact is not None:
+            self._contact.beat(time.monotonic())
+            if not self.tolerant:
+                self._give_up(self._contact.reported() or self._unanswered(read.failed))
+
+    def _on_lost_store(self, read: _LastRead) -> None:
+        """Take a failed request for a failure of rank 0. Between machines, find out whether only the connection is lost."""
+        read.failed = {0: "|its process has ended"}
+        if self._contact is None or self._stop.is_set():
+            return
+        # No more requests are made, since torch prints a stack for each one that fails.
+        read.has_store = False
+        self._give_up(self._contact.call_back())
+        self._missing = self._lost or self._why_no_store()
+        if self._lost:
+            read.failed = {0: "|the connection to it is lost"}
+
+    def _depends_on(self, rank: int) -> bool:
+        """Return whether the failure of a rank ends this one."""
+        return rank != self.rank and (rank == 0 or not self.tolerant)
 
     def _grace(self) -> float:
         """Return the seconds from the failure of another rank until this one is ended."""
@@ -339,14 +327,14 @@ class Watch:
 
         A router may forget the idle connections of gloo, while heartbeats keep the one to the store alive.
         """
-        if self._has_noticed or self._silent or not all(map(_secondary, failed.values())):
+        if self._has_noticed or self._silent or not all(map(_is_secondary, failed.values())):
             return ""
         ranks = [rank for rank, note in failed.items() if rank != self.rank and "no answer after" in note]
         if not ranks:
             return ""
-        whom = rendezvous.named(ranks[:1], self.rank, self.size)
+        named = rendezvous.named(ranks[:1], self.rank, self.size)
         return (
-            f"{whom}, which has stopped waiting: its connection was lost, or its timeout has passed. {contact.ADVICE}"
+            f"{named}, which has stopped waiting: its connection was lost, or its timeout has passed. {contact.ADVICE}"
         )
 
     def _give_up(self, lost: str) -> None:
@@ -361,7 +349,7 @@ class Watch:
         now = self.waiting_step()
         if now is None or now != before:  # only a wait that has lasted for a whole poll counts
             return now
-        ended = {r: int(n) for r, n in resting.items() if n and int(n) < now}
+        ended = {rank: int(steps) for rank, steps in resting.items() if steps and int(steps) < now}
         if ended:
             ranks = ", ".join(map(str, ended))
             last = min(ended.values())
@@ -369,18 +357,21 @@ class Watch:
             line = (
                 f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.HOST_AND_JOIN}"
             )
-            self._note("failed", f"{now}|{line}")
+            self._notes.write("failed", f"{now}|{line}")
             with contextlib.suppress(Exception):
                 print(line, file=sys.stderr, flush=True)
             os._exit(1)  # the main thread is blocked, and would not see an exception
         return now
 
     def _end(self, others: dict[int, str]) -> None:
-        rank, note = min(others.items(), key=lambda item: (_secondary(item[1]), item[0]))
+        """End this process, and name the rank that has most likely failed first."""
+        causes = [rank for rank, note in others.items() if not _is_secondary(note)]
+        rank = min(causes or others)
+        _, _, error = others[rank].partition("|")
         try:
             with contextlib.suppress(Exception):  # in a notebook, standard error may not be a file
                 print(
-                    f"[rank {self.rank}] ended: rank {rank} failed {self._grace():.0f} s ago ({note.partition('|')[2]}) "
+                    f"[rank {self.rank}] ended: rank {rank} failed {self._grace():.0f} s ago ({error}) "
                     "and this rank has not noticed; it was here:",
                     file=sys.stderr,
                     flush=True,
@@ -390,7 +381,14 @@ class Watch:
             os._exit(1)  # the main thread hangs, and would not see an exception
 
 
-def _secondary(note: str) -> bool:
+def _is_secondary(note: str) -> bool:
     """Whether a noted failure was caused by that of another rank."""
-    text = note.partition("|")[2]
+    _, _, text = note.partition("|")
     return text.startswith(SECONDARY) or "gloo" in text or "NCCL" in text
+
+
+def _describe_failure(rank: int, note: str) -> str:
+    step, _, error = note.partition("|")
+    if int(step) == 0:
+        return f"rank {rank}, which failed before the first step with {error}"
+    return f"rank {rank}, which failed at step {step} with {error}"
