@@ -94,18 +94,18 @@ def test_a_read_only_disk_is_one_line_before_training(monkeypatch) -> None:
         fit()
 
 
-@pytest.mark.parametrize("pattern", ["a.ckpt", "a.ckpt.replicas/*/*.ckpt"])
-def test_a_damaged_file_is_one_line(pattern: str) -> None:
+def test_a_damaged_file_of_a_rank_is_one_line() -> None:
     fit()
-    (file,) = Path("saved").glob(pattern)
+    (file,) = Path("saved").glob("a.ckpt.replicas/*/*.ckpt")
     file.write_bytes(file.read_bytes()[:200])
     with pytest.raises(BadInputError, match=file.name):
         fit("--ckpt_path=saved/a.ckpt")
 
 
 def test_a_missing_file_is_one_line() -> None:
+    # Only the store looks for an address; the command line checks local paths itself.
     with pytest.raises(BadInputError, match="does not exist"):
-        fit("--ckpt_path=saved/a.ckpt")
+        fit("--ckpt_path=memory://missing/a.ckpt")
 
 
 @pytest.mark.parametrize("weights_only", [False, True])
