@@ -673,9 +673,9 @@ def test_without_the_parts_resume_is_not_exact(tmp_path: Path) -> None:
     ("broken", "options"),
     [
         ("set_rng_state", {}),
-        ("_repeat", {}),
-        ("_settle_loops", {"max_steps": 2 * PER_EPOCH + 3, "max_epochs": -1}),
-        ("_open_gradients", {"accumulate_grad_batches": 3}),
+        ("_skip_batches", {}),
+        ("_correct_loops", {"max_steps": 2 * PER_EPOCH + 3, "max_epochs": -1}),
+        ("_accumulated_gradients", {"accumulate_grad_batches": 3}),
         ("loops.set_sampler_epoch", {}),
     ],
 )
