@@ -377,7 +377,7 @@ class LaneRunner:
         is_offloaded = anchor.device != result.device
         can_step_on_device = is_offloaded and self.sync.signal == "delta" and self.owns_results
         if can_step_on_device and outer is not None and outer.streams:
-            outer.outer.begin_step(outer.optimizer, self._replicas)
+            outer.begin(self.sender, self._replicas)
             outer.step_in_parts(result)
             return result
 
@@ -386,7 +386,7 @@ class LaneRunner:
             with phase("outer_step"):
                 anchor.sub_(direction)
         else:
-            outer.outer.begin_step(outer.optimizer, self._replicas)
+            outer.begin(self.sender, self._replicas)
             yield from outer.step(direction, spare=direction is not result or self.owns_results)
 
         if not is_offloaded:

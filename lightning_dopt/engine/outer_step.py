@@ -16,6 +16,7 @@ from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.storage import PART, Storage, parts
 from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.outer import Outer
+from lightning_dopt.outer.shaping import Sender
 
 _MOMENTUM = "momentum_buffer"
 _SGD_OPTIONS = ("lr", "momentum", "dampening", "nesterov", "weight_decay", "maximize")
@@ -65,6 +66,25 @@ class OuterStep:
     def reset(self) -> None:
         """Forget the optimizer's state."""
         self.optimizer = self.outer.build(self.anchors)
+
+    def begin(self, sender: Sender, replicas: int) -> None:
+        """Prepare the optimizer for the step of one round; see :meth:`Outer.begin_step`."""
+        self.outer.begin_step(self.optimizer, replicas)
+        names = self.outer.without_momentum(sender)
+        for field in self.lane.fields:
+            if field.name in names:
+                self._clear_momentum(field)
+
+    def _clear_momentum(self, parameter: Field) -> None:
+        """Clear the momentum of one parameter. The share of a rank in a site may begin or end inside it."""
+        for anchor, own in zip(self.anchors, self._fields, strict=True):
+            start = max(parameter.offset - own.offset, 0)
+            stop = min(parameter.offset + parameter.numel - own.offset, own.numel)
+            if start >= stop:
+                continue
+            momentum = self.optimizer.state.get(anchor, {}).get(_MOMENTUM)
+            if momentum is not None:
+                momentum.view(-1)[start:stop].zero_()
 
     def step(self, direction: Tensor, spare: bool = False) -> Comm[None]:
         """Take one outer step.

@@ -8,6 +8,10 @@ In each round, for each tensor::
     shared  -= mean(messages) + momentum * velocity
 
 So a change that repeats in every round moves the shared model by *gain* times itself. A gain of 1 is plain averaging.
+Embedding tables take a simpler step, without momentum::
+
+    shared  -= table_gain * mean(changes)
+
 All that depends on a replica's optimizer, on norms or on matrix products happens before the message leaves.
 The shared model therefore stays equal on different hardware.
 """
@@ -16,7 +20,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import get_args
 
@@ -42,8 +46,11 @@ class BoundedNesterov(Nesterov):
         momentum: Outer momentum after the ramp, for two replicas, in (0, 1).
         bound: The largest norm, as the root mean square over a tensor's rows, up to which a change is amplified. A row of a
             newly initialized layer has a norm of about 1. ``None`` amplifies changes of any size.
-        table_gain: The largest gain of tables and heads after the ramp. Most of their rows are in no batch, and a large gain
-            amplifies noise in the rare ones.
+        table_gain: The gain of tables, unless the inner optimizer is SGD. A rare row moves on only one of two replicas, so the
+            mean halves its step. Adam makes up for a factor of sqrt(2), since a replica sees the row half as often as DDP does.
+            This gain makes up for the rest.
+        head_gain: The largest gain of heads after the ramp. Most tokens are in no batch, and a large gain amplifies the noise in
+            their rows.
         ramp: Rounds in which the momentum rises from 0. An empty momentum would slow down a short run.
         first_gain: With Adam, the gain at the beginning of the ramp. Other optimizers begin at 1.
         first_share: The share of a change that is orthogonalized at the beginning of the ramp. It rises to 1.
@@ -51,7 +58,8 @@ class BoundedNesterov(Nesterov):
         long_factor: With Adam, the limit of that growth. With other optimizers it is 1.
         sign_factor: With Adam, a factor on the learning rate for messages of one bit, which carry only a part of the change.
         muon_factor: With Muon, a factor on the learning rate. Its steps are orthogonal already, and lose little in a mean.
-        most_replicas: With Adam and Muon, all gains grow with the square root of the number of replicas, from 2 up to this.
+        most_replicas: With Adam and Muon, the momentum rises so that gains grow with the square root of the number of replicas,
+            from 2 up to this.
         inner: The kind of the inner optimizer: ``"sgd"``, ``"adam"`` or ``"muon"``. ``None`` takes it from the optimizer.
         roles: Overrides the roles that parameters have by their modules. Maps patterns of names, such as ``"*.items"``, to
             ``"table"``, ``"head"``, ``"kernel"`` or ``"other"``. The last pattern that matches counts.
@@ -64,7 +72,8 @@ class BoundedNesterov(Nesterov):
     momentum: float = 0.7
     _: KW_ONLY
     bound: float | None = 0.2
-    table_gain: float = 1.2
+    table_gain: float = 1.4
+    head_gain: float = 1.2
     ramp: int = 16
     first_gain: float = 1.7
     first_share: float = 0.5
@@ -87,13 +96,23 @@ class BoundedNesterov(Nesterov):
         momentum = self.momentum * progress
         first_gain = self.first_gain if sender.inner == "adam" else 1.0
         full_gain = _between(first_gain, self._learning_rate(sender.inner, message), progress) / (1.0 - momentum)
-        table_gain = min(full_gain, _between(first_gain, self.table_gain, progress))
+        head_gain = min(full_gain, _between(first_gain, self.head_gain, progress))
+        # The steps of SGD are linear in the gradients, so their mean needs no correction.
+        table_gain = 1.0 if sender.inner == "sgd" else self.table_gain
+
+        # The outer optimizer multiplies a message by lr. Its momentum adds a factor of 1 / (1 - momentum) over many rounds,
+        # or of 1 + momentum if it is cleared before each step. These scales cancel that.
+        scale = (1.0 - momentum) / self.lr
+        table_scale = 1.0 / ((1.0 + momentum) * self.lr)
 
         for name, change in changes.items():
             role = sender.role(name)
-            gain = table_gain if role in ("table", "head") else full_gain
-            # The outer optimizer multiplies by lr again.
-            change.mul_(self._bounded(gain, change, role) * ((1.0 - momentum) / self.lr))
+            if role == "table":
+                change.mul_(table_gain * table_scale)
+            elif role == "head":
+                change.mul_(self._bounded(head_gain, change, role) * scale)
+            else:
+                change.mul_(self._bounded(full_gain, change, role) * scale)
 
     def _orthogonalize(self, changes: Mapping[str, Tensor], sender: Sender, share: float) -> None:
         """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""
@@ -116,8 +135,10 @@ class BoundedNesterov(Nesterov):
             return self.lr * min(for_length, 1.0)
         if inner == "muon":
             return self.lr * min(for_length, 1.0) * self.muon_factor
-        for_bits = self.sign_factor if message.signs else 1.0
-        return self.lr * min(for_length, self.long_factor) * for_bits
+        lr = self.lr * min(for_length, self.long_factor)
+        if message.signs:
+            return lr * self.sign_factor
+        return lr
 
     def _bounded(self, gain: float, change: Tensor, role: Role) -> Tensor | float:
         """Lower a gain until the amplified change is within the bound, but not below plain averaging.
@@ -141,6 +162,10 @@ class BoundedNesterov(Nesterov):
             group["rounds"] = rounds
             group["momentum"] = momentum * self._progress(rounds)
 
+    def without_momentum(self, sender: Sender) -> Collection[str]:
+        """Return the tables. Momentum would move a row for rounds in which no batch has it, and so none can correct it."""
+        return {name for name, role in sender.roles.items() if role == "table"}
+
     def _progress(self, rounds: int) -> float:
         return min(1.0, rounds / self.ramp)
 
@@ -159,7 +184,7 @@ class BoundedNesterov(Nesterov):
     def __post_init__(self) -> None:
         super().__init__(self.lr, self.momentum)
         owner = type(self).__name__
-        for name in ("table_gain", "first_gain", "long_factor", "sign_factor", "muon_factor"):
+        for name in ("table_gain", "head_gain", "first_gain", "long_factor", "sign_factor", "muon_factor"):
             check_float(owner, name, getattr(self, name), 0.0, open_low=True)
         check_float(owner, "first_share", self.first_share, 0.0, 1.0)
         check_int(owner, "ramp", self.ramp, 1)

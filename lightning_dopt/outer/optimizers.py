@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import torch
 from torch import Tensor
@@ -43,6 +43,14 @@ class Outer(Part, ABC):
             optimizer: From :meth:`build`.
             replicas: Their number if it is fixed and their optimizers normalize gradients, else 1.
         """
+
+    def without_momentum(self, sender: Sender) -> Collection[str]:
+        """Return the names of the parameters for which SGD's momentum is cleared before each step; usually none.
+
+        Args:
+            sender: From :meth:`sender`.
+        """
+        return ()
 
     def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> Shaping:
         """Return what a rank does to the change that it sends next.

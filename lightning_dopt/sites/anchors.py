@@ -6,7 +6,7 @@ import copy
 import math
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import IO, Any
@@ -190,9 +190,11 @@ class Anchor:
         direction = torch.empty_like(self.values)
         for piece, values in self._changes(live, self.fragment.sync_in(due.period, signs=False), is_tail, written):
             direction[piece.start : piece.stop] = values
-        self.step(direction, is_tail, written)
+        self.step(direction, is_tail, written, without_momentum=self.fragment.without_momentum)
 
-    def step(self, direction: Tensor, is_tail: bool, written: bool, replicas: int = 1) -> None:
+    def step(
+        self, direction: Tensor, is_tail: bool, written: bool, replicas: int = 1, without_momentum: Collection[str] = ()
+    ) -> None:
         """Take the outer step with the combined messages of a round; see :class:`~.log.Record` for the rest."""
         with phase("outer_step"):
             if self.fragment.buffers:
@@ -202,7 +204,7 @@ class Anchor:
                 self.clear_feedback()
                 self._reset_optimizer()
             else:
-                self._descend(direction, is_tail, replicas)
+                self._descend(direction, is_tail, replicas, without_momentum)
 
     def _replace_buffers(self, mean: Tensor) -> None:
         # Constants must stay exact, although a mean with weights such as thirds is rounded.
@@ -210,13 +212,16 @@ class Anchor:
         is_finite = (self.values + mean).isfinite()
         self.values.copy_(self.values.where(is_constant | ~is_finite, mean))
 
-    def _descend(self, direction: Tensor, is_tail: bool, replicas: int) -> None:
+    def _descend(self, direction: Tensor, is_tail: bool, replicas: int, without_momentum: Collection[str]) -> None:
         outer = self.fragment.sync.outer
         if outer is None or self.optimizer is None or is_tail:
             self.values.sub_(direction)
             return
         for view, field in zip(self._views, self.fragment.fields, strict=True):
             view.grad = field.of(direction)
+            momentum = self.optimizer.state.get(view, {}).get("momentum_buffer")
+            if momentum is not None and field.name in without_momentum:
+                momentum.zero_()
         outer.begin_step(self.optimizer, replicas)
         self.optimizer.step()
         self.optimizer.zero_grad()

@@ -173,6 +173,14 @@ class FlatFragment:
         if wide and self._moments:
             self.dtype = torch.float64
 
+    @property
+    def without_momentum(self) -> list[str]:
+        """The names of its tensors for which the outer step clears the momentum."""
+        if self.sync.outer is None:
+            return []
+        of_model = self.sync.outer.without_momentum(self.sender)
+        return [name for name in self.names if name in of_model]
+
     def cut(self, first: int, elements: int | None) -> None:
         """Cut the fragment into pieces, numbered from ``first``; ``elements`` sets their size."""
         compressor, memory = as_compressor(self.sync.codec)

@@ -283,6 +283,8 @@ class Record:
     """The samples that the model has seen, at all sites together."""
     replicas: int = 1
     """See :meth:`~lightning_dopt.outer.Outer.begin_step`."""
+    without_momentum: tuple[str, ...] = ()
+    """See :meth:`~lightning_dopt.outer.Outer.without_momentum`. An export replays the records, and has no module to ask."""
     returned: str = ""
     """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
     digest: str = field(default="", compare=False)
@@ -328,7 +330,7 @@ class Record:
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
 
 
-_SINCE_FORMAT_2 = ("setting", "samples", "replicas", "returned")
+_SINCE_FORMAT_2 = ("setting", "samples", "replicas", "without_momentum", "returned")
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
@@ -337,6 +339,7 @@ def parse_record(content: bytes) -> Record:
     given = json.loads(content)
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
     given["fingerprint"] = tuple(given["fingerprint"])
+    given["without_momentum"] = tuple(given.get("without_momentum", ()))
     if "setting" in given:
         given["setting"] = Setting.from_plain(given["setting"])
     return Record(**given, digest=hashlib.sha256(content).hexdigest())

@@ -99,7 +99,7 @@ class Proposal:
         return record.tail_rounds >= closing.SNAPSHOT_ROUNDS and record.tail_bytes >= self.layout.snapshot_bytes
 
     def _with_format_2(self, record: Record) -> Record:
-        """Add the samples, the returning site, the setting of the next round, and the number of replicas."""
+        """Add the samples, the returning site, the setting of the next round, and the arguments of the outer step."""
         layout = self.layout
         # The offers of each fragment count the same samples again.
         samples = self.parent.samples + sum(offer.samples for offer in self.counted) / layout.rounds_per_period
@@ -114,4 +114,5 @@ class Proposal:
             record = replace(record, setting=setting)
         if layout.fragments[0].sender.inner != "sgd":
             record = replace(record, replicas=closing.replicas(self.counted))
-        return replace(record, samples=samples)
+        without_momentum = tuple(name for fragment in self.round.fragments for name in fragment.without_momentum)
+        return replace(record, samples=samples, without_momentum=without_momentum)

@@ -89,7 +89,13 @@ class Result:
         record = self.record
 
         def step(fragment: FlatFragment) -> None:
-            shared[fragment].step(self.directions.pop(fragment), record.is_tail, record.is_written, record.replicas)
+            shared[fragment].step(
+                self.directions.pop(fragment),
+                record.is_tail,
+                record.is_written,
+                record.replicas,
+                record.without_momentum,
+            )
             fragment.release_memory()
 
         for fragment in list(self.directions):

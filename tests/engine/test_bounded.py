@@ -19,9 +19,9 @@ from lightning_dopt.sync.ladder import codec_of, rotating_codec
 TARGETS = torch.randn(9, 4, 12, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
 
-def simulation(plan, n=2, lr=0.01, names="w", optimizer=torch.optim.Adam):
+def simulation(plan, n=2, lr=0.01, names="w", optimizer=torch.optim.Adam, targets=TARGETS):
     def backward(rank, parameters, step):
-        for parameter, target in zip(parameters.values(), TARGETS[rank], strict=False):
+        for parameter, target in zip(parameters.values(), targets[rank], strict=False):
             parameter.grad = parameter.detach() - target
 
     start = dict.fromkeys(names, TARGETS[0, 0] * 0)
@@ -32,7 +32,7 @@ def every(steps, outer, **options):
     return dopt.Plan([dopt.Sync(dopt.Every(steps), outer=outer, **{"isotropic": True} | options)])
 
 
-@pytest.mark.parametrize("role", ["other", "table", "head"])
+@pytest.mark.parametrize("role", ["other", "head"])
 def test_it_equals_the_rule_by_hand(role):
     live = [TARGETS[0, 0] * 0 for _ in range(2)]
     optimizers = [torch.optim.Adam([w], 0.01) for w in live]
@@ -45,8 +45,7 @@ def test_it_equals_the_rule_by_hand(role):
                 w.grad = w - target
                 optimizer.step()
             change = shared - w
-            if role != "table":
-                make_isotropic([change], 0.5 + ramp / 2, project=role == "head")
+            make_isotropic([change], 0.5 + ramp / 2, project=role == "head")
             most = (1.7 - ramp) / (1 - momentum) if role == "other" else 1.7 - 0.5 * ramp
             gain = min(most, max(1.0, 0.2 / float(change.square().sum(1).mean().sqrt())))
             bounds.add(1.0 < gain < most)
@@ -58,6 +57,29 @@ def test_it_equals_the_rule_by_hand(role):
     assert bounds == {True, False}
     run = simulation(every(8, BoundedNesterov(roles={"w": role}))).run(18 * 8)
     torch.testing.assert_close(run.stacked("w")[1], shared)
+
+
+@pytest.mark.parametrize("lr", [0.01, 0.5])
+def test_a_table_takes_a_multiple_of_the_mean_change_and_other_tensors_keep_their_momentum(lr):
+    def trained(outer, **options):
+        return simulation(every(8, outer, **options), lr=lr, names="wxy").run(18 * 8)
+
+    ours = trained(BoundedNesterov(roles={"x": "table"}))
+    torch.testing.assert_close(ours.stacked("x"), trained(dopt.outer.SGD(1.4), isotropic=False).stacked("x"))
+    without_tables = trained(BoundedNesterov())
+    for name in "wy":
+        assert torch.equal(ours.stacked(name), without_tables.stacked(name))
+
+
+def test_a_table_has_no_momentum_where_the_ranks_of_a_site_divide_it():
+    def weights(within):
+        rule = BoundedNesterov(roles={"x": "table"})
+        plan = dopt.plans.slow_link(4, fragments=1, codec=dopt.Identity(), within=within, outer=rule)
+        plan = dopt.Plan(plan.syncs, shard_outer=within > 1)
+        run = simulation(plan, 2 * within, names="wxy", targets=TARGETS.repeat_interleave(within, 0)).run(40)
+        return [run.stacked(name)[0] for name in "wxy"]
+
+    torch.testing.assert_close(weights(within=2), weights(within=1))
 
 
 class Muon(torch.optim.SGD):
@@ -83,7 +105,14 @@ def test_small_changes_of_ordinary_layers_get_the_steps_of_scaled_nesterov(optim
 
 @pytest.mark.parametrize(
     ("role", "size", "gain"),
-    [("other", 0.01, 7 / 3), ("other", 0.1, 2.0), ("other", 5.0, 1.0), ("table", 0.01, 1.2), ("kernel", 0.08, 1.25)],
+    [
+        ("other", 0.01, 7 / 3),
+        ("other", 0.1, 2.0),
+        ("other", 5.0, 1.0),
+        ("head", 0.01, 1.2),
+        ("table", 0.01, 1.0),
+        ("kernel", 0.08, 1.25),
+    ],
 )
 def test_the_gain_of_a_change_that_repeats(role, size, gain):
     def backward(rank, parameters, step):
