@@ -181,6 +181,17 @@ def _noisy_cifar() -> tuple[Batch, Batch]:
     return other_models.with_noise(images[:4000])
 
 
+@functools.cache
+def _pasted_cifar() -> tuple[Batch, Batch]:
+    (images, _), _ = _cifar()
+    return other_models.with_discs(images)
+
+
+@functools.cache
+def _contexts() -> tuple[Batch, Batch]:
+    return other_models.contexts(_file("tinyshakespeare/input.txt").read_text())
+
+
 class _Logits(nn.Module):
     """A model of ``transformers`` as a function of tokens."""
 
@@ -251,14 +262,23 @@ JOBS = {
     "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
     "muon": Job("the smaller GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),
-    "ratings": Job("a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2),
+    "ratings": Job(
+        "a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2, seeds=3
+    ),
     "regression": Job("an MLP regression", other_models.mlp, other_models.table, 32, 800, 2e-2, seeds=3),
     "denoiser": Job("a convolutional denoiser", other_models.denoiser, _noisy_cifar, 4, 400, 1.6e-2),
-    "clicks": Job(
-        "clicks from bags of features", other_models.clicker, other_models.clicks, 64, 400, 2e-2, unseen=True
-    ),
+    "clicks": Job("clicks from bags of features", other_models.clicker, other_models.clicks, 64, 400, 2e-2, seeds=3),
     "corpora": Job(
         "Pythia-14M, a corpus for each rank", _pythia, _two_corpora, 2, 64, 5e-5, unseen=True, in_order=True
     ),
-    "forecast": Job("a GRU forecaster", other_models.Forecaster, other_models.series, 16, 400, 2e-2, unseen=True),
+    "forecast": Job("a GRU forecaster", other_models.Forecaster, other_models.series, 16, 400, 2e-2, seeds=3),
+    "graphs": Job(
+        "a graph network", other_models.GraphNetwork, other_models.graphs, 16, 600, 1e-2, seeds=3, unseen=True
+    ),
+    "segments": Job(
+        "a U-Net that segments images", other_models.UNet, _pasted_cifar, 4, 600, 8e-3, seeds=3, unseen=True
+    ),
+    "words": Job(
+        "word vectors, Shakespeare", other_models.word_vectors, _contexts, 128, 600, 4e-2, seeds=3, unseen=True
+    ),
 }

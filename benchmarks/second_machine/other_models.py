@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import re
+from collections import Counter
 
 import torch
 from torch import Tensor, nn
@@ -10,6 +12,7 @@ from torch.nn import functional
 
 Batch = tuple[Tensor, Tensor]
 USERS, ITEMS = 3000, 1500
+WORDS = 1000
 
 
 def _split(inputs: Tensor, targets: Tensor, held_out: int) -> tuple[Batch, Batch]:
@@ -119,3 +122,73 @@ class Forecaster(nn.Module):
     def forward(self, past: Tensor) -> Tensor:
         _, state = self.recurrent(past)
         return self.output(state[0])
+
+
+@functools.cache
+def graphs() -> tuple[Batch, Batch]:
+    """Random graphs of 12 nodes. A node's row has its edges and 4 features; its target depends on nodes up to two hops away."""
+    generator = torch.Generator().manual_seed(0)
+    upper = (torch.rand(22_000, 12, 12, generator=generator) < 0.25).triu(1)
+    edges = (upper | upper.mT).float()
+    features = torch.randn(22_000, 12, 4, generator=generator)
+    near = edges @ features
+    exact = near[..., :1].tanh() * features[..., 1:2] + edges @ near[..., 2:3].cos() / 2
+    return _split(torch.cat([edges, features], 2), torch.normal(exact, 0.2, generator=generator), 2000)
+
+
+class GraphNetwork(nn.Module):
+    """Three rounds of message passing."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = nn.Linear(4, 32)
+        self.updates = nn.ModuleList(nn.Sequential(nn.Linear(64, 32), nn.SiLU(), nn.Linear(32, 32)) for _ in range(3))
+        self.last = nn.Linear(32, 1)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        edges, features = rows.split([12, 4], 2)
+        nodes = self.first(features)
+        for update in self.updates:
+            nodes = nodes + update(torch.cat([nodes, edges @ nodes / 3], 2))
+        return self.last(nodes)
+
+
+def with_discs(images: Tensor) -> tuple[Batch, Batch]:
+    """Images at half their size, each with a disc of another image pasted in. The target marks the pixels of the disc."""
+    generator = torch.Generator().manual_seed(0)
+    small = functional.avg_pool2d(images, 2)
+    row, column, radius = torch.rand(3, len(small), 1, 1, generator=generator)
+    pixels = torch.linspace(0, 1, 16)
+    inside = torch.hypot(pixels[:, None] - row, pixels - column) < 0.2 + 0.2 * radius
+    return _split(torch.where(inside[:, None], small.roll(1, 0), small), inside.long(), 1000)
+
+
+class UNet(nn.Module):
+    """A U-Net with two resolutions."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fine = self._block(3, 12)
+        self.coarse = nn.Sequential(self._block(12, 24, stride=2), self._block(24, 24), nn.Upsample(scale_factor=2))
+        self.joined = nn.Sequential(self._block(36, 12), nn.Conv2d(12, 2, 1))
+
+    @staticmethod
+    def _block(before: int, after: int, stride: int = 1) -> nn.Module:
+        return nn.Sequential(nn.Conv2d(before, after, 3, stride, 1), nn.GroupNorm(4, after), nn.ReLU())
+
+    def forward(self, images: Tensor) -> Tensor:
+        fine = self.fine(images)
+        return self.joined(torch.cat([fine, self.coarse(fine)], 1)).movedim(1, -1)
+
+
+def contexts(text: str) -> tuple[Batch, Batch]:
+    """Each word of a text as the target of the four around it. Only the most frequent words are kept."""
+    words = re.findall(r"[a-z']+", text.lower())
+    index = {word: k for k, (word, _) in enumerate(Counter(words).most_common(WORDS))}
+    windows = torch.tensor([index[word] for word in words if word in index]).unfold(0, 5, 1)
+    return _split(windows[:, [0, 1, 3, 4]], windows[:, 2], 10_000)
+
+
+def word_vectors() -> nn.Module:
+    """A continuous bag of words, as in word2vec."""
+    return nn.Sequential(nn.EmbeddingBag(WORDS, 24), nn.Linear(24, WORDS))

@@ -13,6 +13,7 @@ from lightning_dopt.sync.ladder import Rung
 
 ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
 ROWS += ["ratings", "regression", "denoiser", "long_gpt", "pythia", "lora", "vit", "clicks", "forecast", "corpora"]
+ROWS += ["graphs", "segments", "words"]
 COMMAND = "python -m benchmarks.second_machine"
 
 
