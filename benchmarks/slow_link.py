@@ -98,7 +98,7 @@ def links() -> Table:
     rows = []
     for link, runs in repeats.items():
         moves = [(step, Rung(*rung)) for step, *rung in runs[0]["rungs"][1:]]
-        rungs = ", ".join(f"{FRAGMENTS * rung.turn}/{rung.overlap}/{rung.bits} from {step}" for step, rung in moves)
+        rungs = ", ".join(f"{FRAGMENTS * rung.interval}/{rung.overlap}/{rung.bits} from {step}" for step, rung in moves)
         ratios = [
             ", ".join(f"{time(run) / median(map(time, silent)):.2f}" for run in runs)
             for time in (_by_the_clock, _by_the_work)

@@ -23,7 +23,7 @@ def key(job: str, method: str, ranks: int, rate: float, seed: int, rung: Rung) -
 
 
 def _method(method: str, rung: Rung) -> str:
-    return method if method == "ddp" else f"{method} {rung.turn}/{rung.bits}{' early' * rung.early}"
+    return method if method == "ddp" else f"{method} {rung.interval}/{rung.bits}{' early' * rung.early}"
 
 
 def rung_key(job: str, ranks: int) -> str:
@@ -53,7 +53,7 @@ def seeds(job: str, ranks: int) -> range:
 def row_of(job: str, ranks: int) -> Row:
     """Return the mean losses of a job, from the file."""
     results = json.loads((RESULTS / "second_machine.json").read_text())
-    rung = Rung(**results[rung_key(job, ranks)])
+    rung = Rung(*results[rung_key(job, ranks)].values())
 
     def losses(method: str, ranks: int) -> dict[float, list[float]]:
         """Return the losses of all seeds by rate; seed 0 comes first."""

@@ -165,6 +165,7 @@ METHODS = [
     ("elastic.rounds:ElasticEngine", "settle", "apply_round"),
     ("elastic.rounds:ElasticRounds", "landed", "wait"),
     ("elastic.rounds:ElasticRounds", "tick", "after_step"),
+    ("engine.channel:Channel", "stow", "set_storage"),
 ]
 """Class, earlier and present name. A subclass may call and override either."""
 
@@ -181,6 +182,9 @@ ATTRIBUTES = [
     ("elastic.rounds:ElasticEngine", "sends", "round_begins"),
     ("elastic.rounds:ElasticEngine", "lands", "round_ends"),
     ("topology.from_file:FromFile", "_inner", "topology"),
+    ("engine.channel:Channel", "waits_its_turn", "sends_serially"),
+    ("engine.engine:Engine", "carrier", "agreement_requests"),
+    ("sync.ladder:Rung", "turn", "interval"),
 ]
 """Class, earlier name and present path. Pickles are renamed, too."""
 

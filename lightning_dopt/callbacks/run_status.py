@@ -177,14 +177,16 @@ class RunStatus(Callback):
     def _link_speed(self, fitter: LinkFitter) -> float | None:
         """Return the Mbit/s at which the messages since the last call have travelled, if they had equal bits."""
         payload = sum(fitter.world.ledger.entry(label).bytes for label in {each.label for each in fitter.runners})
-        turns_before, payload_before, bits = self._link_mark
-        if bits == fitter.rung.bits and fitter.turns - turns_before < len(fitter.runners):  # fragments differ in size
+        sent_before, payload_before, bits = self._link_mark
+        if bits == fitter.rung.bits and fitter.fragments_sent - sent_before < len(
+            fitter.runners
+        ):  # fragments differ in size
             return None
-        self._link_mark = fitter.turns, payload, fitter.rung.bits
+        self._link_mark = fitter.fragments_sent, payload, fitter.rung.bits
         if bits != fitter.rung.bits or not fitter.ladder.recent:
             return None
         seconds = bits * median(sample.travel for sample in fitter.ladder.recent)
-        return 8e-6 * (payload - payload_before) / (fitter.turns - turns_before) / seconds
+        return 8e-6 * (payload - payload_before) / (fitter.fragments_sent - sent_before) / seconds
 
 
 def last_reading(trainer: Any) -> readings.Reading | None:

@@ -356,7 +356,7 @@ class Engine(EngineState):
         return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in self.plan)
 
     @property
-    def carrier(self) -> LeaveOut | GradientHalf | None:
+    def agreement_requests(self) -> LeaveOut | GradientHalf | None:
         """The object through which a rank asks all others for an agreement, such as to stop.
 
         The request travels with the messages of a round. ``None`` if this plan's messages have no room for it.

@@ -67,7 +67,7 @@ class LaneRunner:
         self.flights: list[Flight] = []
         self.late: Tensor | None = None
         """Change of this rank that came too late for a round; it is added to the next message."""
-        self.holds = False
+        self.overwritten = False
         """Whether the weights were overwritten, so that no change is sent and no result merged until all ranks start again."""
         self.last_step = 0
         self._live_is_message = False
@@ -200,7 +200,7 @@ class LaneRunner:
     def _form_message(self, buffers: list[Tensor]) -> Tensor:
         """Return the live tensor, or its change since the anchor. Memory taken from the pool is appended to ``buffers``."""
         live = self.lane.live
-        self._live_is_message = self.uses_live_buffer and not self.holds
+        self._live_is_message = self.uses_live_buffer and not self.overwritten
         message = live if self._live_is_message else self.channel.buffers.take(buffers)
         if self.sync.signal == "value":
             if message is not live:
@@ -208,7 +208,7 @@ class LaneRunner:
             if self.pull != 1.0 and self.anchor is not None:
                 message.add_(self._on_device(self.anchor), alpha=self.pull - 1.0)
             return message
-        if self.holds:
+        if self.overwritten:
             return message.zero_()
         assert self.anchor is not None
         if self.anchor.device == live.device:
@@ -289,7 +289,7 @@ class LaneRunner:
         new = result
         if self.anchor is not None:
             new = yield from self._step_anchor(self.anchor, result)
-        if not self.holds:
+        if not self.overwritten:
             with phase("merge"):
                 self._merge(new, flight.sent)
         for correction in self.corrections:
@@ -517,7 +517,7 @@ class LaneRunner:
         }
         if self.optimizer is not None:
             state["optimizer"] = self.optimizer.state_dict()
-        if self.holds:
+        if self.overwritten:
             state["holds"] = True
         return state
 
@@ -530,7 +530,7 @@ class LaneRunner:
         self.channel.load(state["channel"])
         self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])
-        self.holds = bool(state.get("holds"))
+        self.overwritten = bool(state.get("holds"))
         self.late = state.get("late")
         if self.late is not None:
             self.late = self.late.to(self.lane.live.device, copy=True)

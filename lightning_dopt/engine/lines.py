@@ -15,7 +15,7 @@ WHOLE = 1024
 _LONGEST = 2**20
 """Elements of a line; longer ones are thinned."""
 
-Sample = Tensor | tuple[bytes, torch.dtype]
+WeightSample = Tensor | tuple[bytes, torch.dtype]
 """The sampled elements. On the host they may be raw bytes with their dtype, which are faster to take and to compare."""
 
 
@@ -50,7 +50,7 @@ class Lines:
             words = np.from_dlpack(memory.view(torch.uint8)).view(f"u{memory.itemsize}")
             self._host = (words, places.numpy())
 
-    def take(self) -> Sample:
+    def take(self) -> WeightSample:
         """Copy the sampled elements; see :func:`values`."""
         if self._host is not None:
             words, indices = self._host
@@ -64,7 +64,7 @@ class Lines:
         return torch.cat([line.flatten().to(device) for line in self._lines])
 
 
-def values(sample: Sample) -> Tensor:
+def values(sample: WeightSample) -> Tensor:
     """Return the elements of a sample."""
     if isinstance(sample, Tensor):
         return sample
@@ -72,7 +72,7 @@ def values(sample: Sample) -> Tensor:
     return torch.frombuffer(bytearray(data), dtype=dtype)
 
 
-def known_equal(one: Sample, other: Sample) -> bool:
+def known_equal(one: WeightSample, other: WeightSample) -> bool:
     """Whether two samples are equal; ``False`` on an accelerator, which would have to be waited for."""
     if isinstance(one, tuple) and isinstance(other, tuple):
         return one == other

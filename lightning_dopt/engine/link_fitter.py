@@ -18,7 +18,7 @@ from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.sync.apply import Delay
-from lightning_dopt.sync.ladder import FRAGMENTS, Ladder, Rung, Sample, codec_of
+from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes, Ladder, Rung, codec_of
 from lightning_dopt.sync.schedules import Every
 
 LABEL = "fit_link"
@@ -56,11 +56,11 @@ class LinkFitter:
         self.masked = masked
         self.runners = of_parameters(builder.runners)
         self.ladder = Ladder()
-        self.news: Rung | None = None
+        self.unreported_rung: Rung | None = None
         """A rung that the user has not been told of."""
-        self.turns = 0
+        self.fragments_sent = 0
         """Number of fragments that have been sent."""
-        self.next_step = self.ladder.rung.turn
+        self.next_step = self.ladder.rung.interval
         """The step that ends the present interval."""
         self._device = builder.flat.lanes[0].live.device
         self._travel = self.world.travel = Travel({runner.label for runner in self.runners})
@@ -81,15 +81,15 @@ class LinkFitter:
 
     def averages_buffers(self, step: int) -> bool:
         """Whether the buffers are averaged at this step, before its send."""
-        return step == self.next_step and self.turns % (_BUFFER_ROUNDS * FRAGMENTS) == 0
+        return step == self.next_step and self.fragments_sent % (_BUFFER_ROUNDS * FRAGMENTS) == 0
 
     def _set_rung(self) -> None:
         """Give the runners the ladder's rung; the next fragment leaves at :attr:`next_step`."""
         rung = self.ladder.rung
         for k, runner in enumerate(self.runners):
             sync = copy.copy(runner.sync)
-            place_in_queue = (k - self.turns) % FRAGMENTS
-            sync.when = _From(FRAGMENTS * rung.turn, first=self.next_step + place_in_queue * rung.turn)
+            place_in_queue = (k - self.fragments_sent) % FRAGMENTS
+            sync.when = _From(FRAGMENTS * rung.interval, first=self.next_step + place_in_queue * rung.interval)
             sync.apply = Delay(rung.overlap, sync.apply.merge)
             sync.codec = self._codecs[rung.bits]
             self.builder.replace_sync(runner, sync)
@@ -97,7 +97,7 @@ class LinkFitter:
 
     def before_rounds(self, step: int) -> Comm[None]:
         """Apply the fragment in flight if it is due. At the end of an interval, choose the rung of the next fragment."""
-        sent_at = self.next_step - self._rung.turn
+        sent_at = self.next_step - self._rung.interval
         if step == sent_at + self._rung.overlap:
             # Applying is timed separately, since it counts as encoding and not as a part of the steps.
             began = self._busy_seconds()
@@ -114,8 +114,8 @@ class LinkFitter:
         if not any(lane.flights for runner in self.runners for lane in runner.lanes):
             # The round was a plain average after overwritten weights. Its time says nothing about a rung.
             self._travel.take()
-        self.turns += 1
-        self.next_step = step + self._rung.turn
+        self.fragments_sent += 1
+        self.next_step = step + self._rung.interval
         self._share_times(encoding=self._lap() + self._apply_seconds)
 
     def _choose_rung(self) -> Comm[None]:
@@ -124,8 +124,8 @@ class LinkFitter:
         computing = max(0.0, self._lap() - self._apply_seconds)
         yield from self._observe()
         self._travel_per_bit = self._travel.take() / rung.bits
-        self._step_seconds = computing / rung.turn
-        if self.turns == 1:
+        self._step_seconds = computing / rung.interval
+        if self.fragments_sent == 1:
             # Wait for the first times at once. On a slow link, a second message in four bits would cost far more.
             self._share_times(encoding=0.0)
             yield from self._observe()
@@ -135,9 +135,9 @@ class LinkFitter:
 
         if self.ladder.rung != rung:
             self._set_rung()
-            self.news = self._rung
-        elif self.turns == _SETTLED_ROUNDS * FRAGMENTS and self.ladder.index == 0:
-            self.news = rung
+            self.unreported_rung = self._rung
+        elif self.fragments_sent == _SETTLED_ROUNDS * FRAGMENTS and self.ladder.index == 0:
+            self.unreported_rung = rung
 
     # ------------------------------------------------------------------ times
 
@@ -182,7 +182,7 @@ class LinkFitter:
         if not isinstance(report, list):
             return
         negated_travel, step_seconds, encoding, has_masks = report
-        times = Sample(-negated_travel, step_seconds, encoding)
+        times = IntervalTimes(-negated_travel, step_seconds, encoding)
         # A time is zero if a rank had no message in the interval, or has just resumed.
         if times.travel > 0.0 and times.step > 0.0:
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
@@ -202,7 +202,7 @@ class LinkFitter:
         self._travel.modelled = self._travel.take()
         return {
             "ladder": self.ladder.state_dict(),
-            "turns": self.turns,
+            "turns": self.fragments_sent,
             "next_step": self.next_step,
             "report": self._report if isinstance(self._report, list) else None,
             "travel": self._travel.modelled,
@@ -212,14 +212,14 @@ class LinkFitter:
     def restart(self, step: int, index: int) -> None:
         """Continue after ``step`` on the rung with this index, with nothing in flight."""
         self.ladder = Ladder(index)
-        self.next_step = step + self.ladder.rung.turn
+        self.next_step = step + self.ladder.rung.interval
         self._set_rung()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue on the saved rung; call it before the runners are loaded."""
         self.ladder = Ladder.from_state_dict(state["ladder"])
         self._report = state["report"]
-        self.turns = int(state["turns"])
+        self.fragments_sent = int(state["turns"])
         self.next_step = int(state["next_step"])
         self._lap_start = None
         # A virtual clock continues where it stopped. In real time, the interrupted interval cannot be measured.
@@ -227,6 +227,6 @@ class LinkFitter:
             self._travel.modelled = state["travel"]
             self._lap_start = state["virtual_mark"]
         self._set_rung()
-        self.news = None
+        self.unreported_rung = None
         if self.ladder.index > 0:
-            self.news = self._rung
+            self.unreported_rung = self._rung

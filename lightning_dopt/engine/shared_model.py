@@ -60,7 +60,7 @@ def mean_is_costly(engine: Engine, hurried: bool = False) -> bool:
     recent = engine.fitter.ladder.recent
     # `travel` is the time of one fragment in one bit, and the mean sends all fragments in 32.
     seconds = 32 * FRAGMENTS * min(times.travel for times in recent)
-    round_seconds = FRAGMENTS * engine.fitter.rung.turn * min(times.step for times in recent)
+    round_seconds = FRAGMENTS * engine.fitter.rung.interval * min(times.step for times in recent)
     return seconds > SECONDS and (hurried or seconds > ROUNDS * round_seconds)
 
 

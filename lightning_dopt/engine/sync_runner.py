@@ -41,7 +41,7 @@ class SyncRunner:
         return self.sync.outer is not None or self.sync.isotropic or not self.sync.codec.exact
 
     @property
-    def remembers(self) -> bool:
+    def uses_earlier_weights(self) -> bool:
         """Whether a round mixes the parameters with earlier values: by an anchor, or by a message in flight."""
         return self.sync.what.slot == "parameters" and (self.depends_on_anchor or self.sync.apply.overlaps)
 
@@ -82,13 +82,13 @@ class SyncRunner:
 
     def restart(self) -> Comm[None]:
         """Forget the earlier weights after they were overwritten; see :meth:`Engine.restart`."""
-        if not (self.depends_on_anchor or self.remembers):
+        if not (self.depends_on_anchor or self.uses_earlier_weights):
             return
         # A collective cannot be cancelled. Only its result can be dropped.
         yield from self.wait_pending()
         for lane in self.lanes:
             lane.abandon()
-            lane.holds = False
+            lane.overwritten = False
         self.stale = any(lane.anchor is not None for lane in self.lanes)
 
     def apply_due(self, step: int) -> Comm[None]:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.engine.lines import Lines, Sample, known_equal, values
+from lightning_dopt.engine.lines import Lines, WeightSample, known_equal, values
 
 ROUTINE = 16
 """Steps within which a second in-place operation on the weights makes it a part of training, such as a clamp."""
@@ -43,9 +43,9 @@ class Writes:
         self._lines: Lines | None = None
         self._addresses: list[int] = []
         self._versions: list[int] = []
-        self._last: Sample | None = None
-        self._steps: deque[tuple[Sample, Sample]] = deque(maxlen=max(1, optimizers))
-        self._round: tuple[Sample, Sample] | None = None
+        self._last: WeightSample | None = None
+        self._steps: deque[tuple[WeightSample, WeightSample]] = deque(maxlen=max(1, optimizers))
+        self._round: tuple[WeightSample, WeightSample] | None = None
         self._last_change: Tensor | None = None
         # A constraint begins with the first steps.
         self._quiet_steps = ROUTINE - 3
@@ -122,14 +122,14 @@ class Writes:
             before, _ = self._round
         self._round = (before, now)
 
-    def _take(self) -> tuple[Sample | None, Sample]:
+    def _take(self) -> tuple[WeightSample | None, WeightSample]:
         """Renew the counters and the sample, and return the sample before with the new one."""
         self._versions = list(map(_version, self._parameters))
         before = self._last
         self._last = self._sample()
         return before, self._last
 
-    def _sample(self) -> Sample:
+    def _sample(self) -> WeightSample:
         parts = self._parameters
         if self._sharded:
             with torch.no_grad():
@@ -147,5 +147,5 @@ def _has_single_operation(before: list[int], now: list[int]) -> bool:
     return any(new == old + 1 for old, new in zip(before, now, strict=True))
 
 
-def _distance(one: Sample, other: Sample) -> Tensor:
+def _distance(one: WeightSample, other: WeightSample) -> Tensor:
     return (values(one) - values(other)).abs().max().float()

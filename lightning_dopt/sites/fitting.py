@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from lightning_dopt.sync.ladder import DOWN, FRAGMENTS, RUNGS, TURNS, Ladder, Rung, Sample, first_fit
+from lightning_dopt.sync.ladder import DOWN, FRAGMENTS, INTERVALS, RUNGS, IntervalTimes, Ladder, Rung, first_fit
 
 from .log import Offer, Setting
 
@@ -24,9 +24,9 @@ def first_setting(start: int) -> Setting:
     """Return the first round of a run that begins at a step."""
     ladder = Ladder()
     rung = ladder.rung
-    step = start + rung.turn
-    earlier = [step + (slot - FRAGMENTS) * rung.turn for slot in range(FRAGMENTS)]
-    return Setting(step, 0, rung.turn, rung.overlap, rung.bits, earlier, ladder.state_dict())
+    step = start + rung.interval
+    earlier = [step + (slot - FRAGMENTS) * rung.interval for slot in range(FRAGMENTS)]
+    return Setting(step, 0, rung.interval, rung.overlap, rung.bits, earlier, ladder.state_dict())
 
 
 def following(setting: Setting, slots: Sequence[int]) -> Setting:
@@ -78,11 +78,11 @@ def choose(
         rung = _stretched(rung, stretched, keep_zeros)
     step = chosen.step
     if reached > setting.step:  # a site has returned from further ahead
-        step = max(step, reached + rung.turn)
+        step = max(step, reached + rung.interval)
     return replace(
         chosen,
         step=step,
-        interval=rung.turn,
+        interval=rung.interval,
         overlap=rung.overlap,
         bits=rung.bits,
         ladder=ladder.state_dict(),
@@ -92,7 +92,7 @@ def choose(
 
 def _move(ladder: Ladder, offers: Sequence[Offer], fastest: float, keep_zeros: bool, at_once: bool) -> None:
     """Show the ladder the times of the slowest link. ``at_once``: take the rung that fits, without waiting for losses."""
-    sample = Sample(max(o.transfer for o in offers), fastest, max(o.encoding for o in offers))
+    sample = IntervalTimes(max(o.transfer for o in offers), fastest, max(o.encoding for o in offers))
     latency = max(offer.latency for offer in offers)
     if at_once:
         rungs = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
@@ -103,8 +103,8 @@ def _move(ladder: Ladder, offers: Sequence[Offer], fastest: float, keep_zeros: b
 def _stretched(rung: Rung, steps: int, keep_zeros: bool) -> Rung:
     """Return a rung with rounds that are long enough for a site that has been behind for so many steps."""
     wanted = steps / STRETCH
-    if wanted <= rung.turn:
+    if wanted <= rung.interval:
         return rung
-    if wanted > TURNS[-1]:
-        return Rung(TURNS[-1], rung.bits if keep_zeros else 1)
-    return Rung(next(length for length in TURNS if length >= wanted), rung.bits)
+    if wanted > INTERVALS[-1]:
+        return Rung(INTERVALS[-1], rung.bits if keep_zeros else 1)
+    return Rung(next(length for length in INTERVALS if length >= wanted), rung.bits)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from statistics import median, median_high
 
-from lightning_dopt.sync.ladder import FRAGMENTS, TURNS
+from lightning_dopt.sync.ladder import FRAGMENTS, INTERVALS
 
 from . import fitting, log
 from .closing import BEATING_SITES, Timing
@@ -237,7 +237,7 @@ class Pace:
     def falls_behind(self) -> None:
         """Ask for longer rounds, unless they would not help, or would cost the run more than this site adds."""
         head = self.history.head
-        if head.setting is not None and head.setting.interval == TURNS[-1]:
+        if head.setting is not None and head.setting.interval == INTERVALS[-1]:
             self._missed += 1
         is_hopeless = self._missed > HOPELESS or fitting.is_too_slow(self.step_seconds, head.step_seconds)
         self.heartbeats.is_behind = self.member.layout.fitted and not is_hopeless

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from lightning_dopt.compress import DRIVE, E3M0, ErrorFeedback, Sign
 
 FRAGMENTS = 4
-TURNS = (2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
+INTERVALS = (2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 BITS = (4, 1)
 
 WAITING = 0.02
@@ -42,7 +42,7 @@ MOST_PATIENCE = 64
 class Rung(NamedTuple):
     """A setting."""
 
-    turn: int
+    interval: int
     """Optimizer steps from one fragment to the next."""
     bits: int
     """Bits per parameter in a message."""
@@ -53,23 +53,28 @@ class Rung(NamedTuple):
     def overlap(self) -> int:
         """Optimizer steps from the send of a fragment to its apply."""
         if self.early:
-            return TURNS[0]
-        return self.turn
+            return INTERVALS[0]
+        return self.interval
 
     @property
     def options(self) -> dict[str, int]:
         """The arguments of ``slow_link`` that fix this setting."""
-        return {"sync_every": FRAGMENTS * self.turn, "fragments": FRAGMENTS, "overlap": self.overlap, "bits": self.bits}
+        return {
+            "sync_every": FRAGMENTS * self.interval,
+            "fragments": FRAGMENTS,
+            "overlap": self.overlap,
+            "bits": self.bits,
+        }
 
     def __str__(self) -> str:
         unit = "bits" if self.bits > 1 else "bit"
-        return f"rounds of {FRAGMENTS * self.turn} steps in {self.bits} {unit}"
+        return f"rounds of {FRAGMENTS * self.interval} steps in {self.bits} {unit}"
 
 
 def _all_rungs() -> Iterator[Rung]:
-    for interval in TURNS:
+    for interval in INTERVALS:
         for bits in BITS:
-            if TURNS[0] < interval <= LONGEST_FOR_DEVICE:
+            if INTERVALS[0] < interval <= LONGEST_FOR_DEVICE:
                 yield Rung(interval, bits, early=True)
             yield Rung(interval, bits)
 
@@ -97,7 +102,7 @@ def rotating_codec() -> ErrorFeedback:
     return ErrorFeedback(DRIVE(), decay=0.5)
 
 
-class Sample(NamedTuple):
+class IntervalTimes(NamedTuple):
     """The times of one interval, in seconds."""
 
     travel: float
@@ -114,22 +119,22 @@ def waiting(travel: float, hops: int, overlap: int, step: float) -> float:
     return sum(max(0.0, travel / hops - (last - first) * step) for first, last in pairwise(ends))
 
 
-def excess(rung: Rung, times: Sample, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
+def excess(rung: Rung, times: IntervalTimes, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
     """Return the seconds that an interval would lose beyond what is tolerated; the rung fits if that is not positive.
 
     ``latency`` is the time that a message takes besides ``times.travel``, whatever its bits.
     """
-    seconds = rung.turn * times.step
+    seconds = rung.interval * times.step
     travel = margin * times.travel * rung.bits + margin * latency
     link = waiting(travel, hops, rung.overlap, times.step) - WAITING * seconds - NOISE
-    if rung.turn >= LONGEST_FOR_DEVICE:
+    if rung.interval >= LONGEST_FOR_DEVICE:
         return link
     device = margin * times.encoding - ENCODING * seconds - NOISE
     return max(link, device, link + device)
 
 
 def first_fit(
-    times: Sample, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS, latency: float = 0.0
+    times: IntervalTimes, hops: int = 1, margin: float = 1.0, rungs: Sequence[Rung] = RUNGS, latency: float = 0.0
 ) -> Rung:
     """Return the best rung that fits, or the last."""
     for rung in rungs:
@@ -156,7 +161,7 @@ class Ladder:
     """
 
     index: int = 0
-    recent: list[Sample] = field(default_factory=list)
+    recent: list[IntervalTimes] = field(default_factory=list)
     lost: float = 0.0
     wanted: list[int] = field(default_factory=list)
     better: list[int] = field(default_factory=list)
@@ -168,7 +173,7 @@ class Ladder:
         """The present rung."""
         return RUNGS[self.index]
 
-    def observe(self, times: Sample, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
+    def observe(self, times: IntervalTimes, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
         """Take the times of an interval, and move if it is time.
 
         Args:
@@ -182,7 +187,7 @@ class Ladder:
         # Ignore outliers: a validation lengthens one step, and a compilation one encoding.
         step = min(each.step for each in self.recent)
         encoding = median(each.encoding for each in self.recent)
-        times = Sample(times.travel, step, encoding)
+        times = IntervalTimes(times.travel, step, encoding)
 
         allowed = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
         down = RUNGS.index(first_fit(times, hops, DOWN, allowed, latency))
@@ -197,7 +202,7 @@ class Ladder:
         elif len(self.better) >= self.patience:
             self._move(max(self.better))
 
-    def _first_safe_fit(self, times: Sample, hops: int, rungs: Sequence[Rung], latency: float) -> Rung:
+    def _first_safe_fit(self, times: IntervalTimes, hops: int, rungs: Sequence[Rung], latency: float) -> Rung:
         """Return the best rung that fits with the margins for going up, or the last."""
         for rung in rungs:
             expected = times
@@ -241,4 +246,4 @@ class Ladder:
     @classmethod
     def from_state_dict(cls, state: dict[str, Any]) -> Ladder:
         """Continue from saved state."""
-        return cls(**state | {"recent": [Sample(*values) for values in state["recent"]]})
+        return cls(**state | {"recent": [IntervalTimes(*values) for values in state["recent"]]})

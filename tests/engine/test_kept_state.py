@@ -35,7 +35,7 @@ def test_a_narrow_momentum_is_narrow_from_the_moment_of_a_resume():
 )
 def test_only_rounds_that_use_earlier_weights_remember_them(sync, remembers):
     """Under the others, weights that the user writes need no watch and no uncompressed round."""
-    assert [runner.remembers for runner in simulation(Plan([sync])).engines[0].all_runners] == [remembers]
+    assert [runner.uses_earlier_weights for runner in simulation(Plan([sync])).engines[0].all_runners] == [remembers]
 
 
 def test_a_correction_is_told_the_steps_since_the_last_result():

@@ -15,7 +15,7 @@ from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.forecast.closed_form import closed_form, settled
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.outer.newton_schulz import make_isotropic
-from lightning_dopt.sync.ladder import RUNGS, Ladder, Rung, Sample, codec_of, excess
+from lightning_dopt.sync.ladder import RUNGS, IntervalTimes, Ladder, Rung, codec_of, excess
 from tests.support.fitted_links import FAST, SHAPES, SLOW, STEP, TARGETS, backward, sgd, simulation, start
 
 
@@ -33,7 +33,7 @@ def set_link(run, link):
 
 
 def by_hand(n, momentum, sends, overlap=None):
-    """The method with one list for each thing; ``sends`` has the step and the bits of each turn."""
+    """The method with one list for each thing; ``sends`` has the step and the bits of each interval."""
     x, error = torch.zeros(n, 4, 32, 32), torch.zeros(n, 4, 32, 32)
     anchor, velocity = torch.zeros(4, 32, 32), torch.zeros(4, 32, 32)
     order, flight = [0, 2, 1, 3], None  # the halves of two fragments
@@ -46,8 +46,8 @@ def by_hand(n, momentum, sends, overlap=None):
             x[:, k] += anchor[k] - sent
         if step not in sends:
             continue
-        turn = sorted(sends).index(step)
-        k, codec, ramp = order[turn % 4], codec_of(sends[step]), min(1, (turn // 4 + 1) / 16)
+        interval = sorted(sends).index(step)
+        k, codec, ramp = order[interval % 4], codec_of(sends[step]), min(1, (interval // 4 + 1) / 16)
         changes, level = anchor[k] - x[:, k], anchor[k] - x[:, k]
         make_isotropic(list(level))
         changes = changes.lerp(level, 0.5 + ramp / 2)
@@ -193,7 +193,7 @@ def test_another_number_of_ranks_keeps_the_rung():
     for engine in other.engines:
         engine.load_schedules(first.engines[0].schedules())
     assert rungs(other.run(20)) == rungs(first)
-    assert other.engines[0].fitter.turns == 6
+    assert other.engines[0].fitter.fragments_sent == 6
 
 
 @pytest.mark.parametrize("link", [FAST, SLOW, dopt.Link(mbit=1, ms=200)], ids=["fast", "slow", "far"])
@@ -208,7 +208,7 @@ def test_forecasts_know_the_ladder(link):
 
 @pytest.mark.parametrize("rung", [Rung(2, 4), Rung(4, 4, True), Rung(6, 1)])
 def test_the_options_of_a_rung_pin_it(rung):
-    run = simulation(FAST, **rung.options).run(8 * rung.turn)
+    run = simulation(FAST, **rung.options).run(8 * rung.interval)
     assert run.engines[0].fitter is None
     assert run.engines[0].runners[0].sync.apply.delay == rung.overlap
     assert run.bytes[0] == 5 * {4: 544, 1: 136}[rung.bits]
@@ -245,41 +245,41 @@ def moves(samples):
     return seen[1:]
 
 
-QUIET = Sample(0.001, 0.1, 0.0)
+QUIET = IntervalTimes(0.001, 0.1, 0.0)
 
 
 def test_one_late_message_moves_nothing():
-    assert not moves([QUIET] * 10 + [Sample(5.0, 0.1, 0.0)] + [QUIET] * 10)
+    assert not moves([QUIET] * 10 + [IntervalTimes(5.0, 0.1, 0.0)] + [QUIET] * 10)
 
 
 def test_one_validation_is_not_taken_for_long_steps():
-    slow = Sample(0.5, 0.1, 0.0)
-    assert moves([slow] * 5 + [Sample(0.5, 30.0, 0.0)] + [slow] * 5) == [Rung(6, 1)]
+    slow = IntervalTimes(0.5, 0.1, 0.0)
+    assert moves([slow] * 5 + [IntervalTimes(0.5, 30.0, 0.0)] + [slow] * 5) == [Rung(6, 1)]
 
 
 def test_a_slow_device_lengthens_rounds_up_to_a_limit():
-    assert moves([Sample(0.001, 0.1, 0.012)] * 500) == [Rung(3, 4, True)]
-    assert moves([Sample(0.001, 0.1, 0.5)] * 500) == [Rung(4, 4, True)]
+    assert moves([IntervalTimes(0.001, 0.1, 0.012)] * 500) == [Rung(3, 4, True)]
+    assert moves([IntervalTimes(0.001, 0.1, 0.5)] * 500) == [Rung(4, 4, True)]
 
 
 def test_toy_models_stay_on_the_first_rung():
-    assert not moves([Sample(0.0005, 0.0005, 0.001)] * 10_000)
+    assert not moves([IntervalTimes(0.0005, 0.0005, 0.001)] * 10_000)
 
 
 @pytest.mark.parametrize("travel", [0.02, 0.05, 0.1, 0.3, 1.0])
 def test_a_noisy_link_causes_no_flapping(travel):
     draw = random.Random(0)
-    seen = moves(Sample(travel * draw.lognormvariate(0, 0.2), 0.1, 0.0) for _ in range(2000))
+    seen = moves(IntervalTimes(travel * draw.lognormvariate(0, 0.2), 0.1, 0.0) for _ in range(2000))
     assert len(seen) <= 20
-    assert all(excess(rung, Sample(travel, 0.1, 0.0)) < 0.01 for rung in seen[-1:])
+    assert all(excess(rung, IntervalTimes(travel, 0.1, 0.0)) < 0.01 for rung in seen[-1:])
 
 
 def test_a_link_that_favors_short_messages_causes_no_flapping():
     ladder, seen = Ladder(), set()
-    for turn in range(200):
+    for interval in range(200):
         seconds = 0.13 * ladder.rung.bits - 0.06  # the first 60 ms of a message pass at once
-        ladder.observe(Sample(seconds / ladder.rung.bits, 0.1, 0.014))
-        seen |= {ladder.rung} if turn > 20 else set()
+        ladder.observe(IntervalTimes(seconds / ladder.rung.bits, 0.1, 0.014))
+        seen |= {ladder.rung} if interval > 20 else set()
     assert seen == {Rung(4, 1, True)}
 
 

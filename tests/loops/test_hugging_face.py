@@ -358,7 +358,7 @@ def test_trl_with_lora_waits_for_nothing_between_rounds_and_resumes(tmp_path, pr
     def runs(rank):
         as_torchrun()
         _, counts, logs, fitter = train("slow_link")
-        assert fitter.turns >= 2
+        assert fitter.fragments_sent >= 2
         assert counts[1] == counts[7] < counts[8] == counts[11] < counts[12]  # the checkpoint, and the end
         assert logs[-2]["comm/total_bytes"] > logs[0]["comm/total_bytes"]
         whole = train(plans.slow_link(4))[0]

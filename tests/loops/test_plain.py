@@ -92,7 +92,7 @@ def _fitted(rank):
     loop = Loop(Job("slow_link", steps=40), rank).train(last=1)
     with collectives() as waits:
         loop.train(1)
-    turns = loop.run.engine.fitter.turns
+    turns = loop.run.engine.fitter.fragments_sent
     loop.result()
     return sum(waits.values()), turns, loop.run.ledger.entries["fit_link"].messages
 
@@ -123,7 +123,7 @@ def _written(rank):
     with torch.no_grad():
         loop.model[0].bias.add_(50.0)
     loop.train(20)
-    held = any(lane.holds for runner in loop.run.engine.runners for lane in runner.lanes)
+    held = any(lane.overwritten for runner in loop.run.engine.runners for lane in runner.lanes)
     loop.result()
     return loop.model[0].bias.detach(), held
 

@@ -13,7 +13,7 @@ import torch
 from lightning_dopt import plans
 from lightning_dopt.sites.client import now
 from lightning_dopt.sites.layout import check_plan
-from lightning_dopt.sync.ladder import RUNGS, Ladder, Rung, Sample
+from lightning_dopt.sync.ladder import RUNGS, IntervalTimes, Ladder, Rung
 from tests.support.site_rounds import anchors_at, simulated
 from tests.support.virtual_host import counted_samples, have_one_model, hosted_run, rungs_of, train_at_host
 from tests.support.virtual_sites import Run, content
@@ -25,11 +25,11 @@ NEAR, FAR = {}, {"latency": 0.1}
 @pytest.mark.parametrize("rung", [Rung(2, 4), Rung(2, 1), Rung(3, 4, early=True), Rung(5, 1)], ids=str)
 def test_on_each_rung_two_sites_equal_two_fixed_ranks(rung, monkeypatch):
     monkeypatch.setattr(Ladder, "rung", rung)
-    steps = 12 * rung.turn
+    steps = 12 * rung.interval
     run = Run(plans.slow_link(), steps)
     kept = anchors_at(run, steps - 1)
     run_virtually(run.together(2))
-    assert set(rungs_of(run)) == {(rung.turn, rung.bits)}
+    assert set(rungs_of(run)) == {(rung.interval, rung.bits)}
     torch.testing.assert_close(kept, simulated(run.plan, 2, steps - 1), rtol=0, atol=1e-6)
 
 
@@ -46,7 +46,7 @@ def test_sites_accept_every_setting_that_slow_link_prints(rung):
 
 @pytest.mark.parametrize("rung", [RUNGS[0], RUNGS[1], RUNGS[2]], ids=str)
 def test_a_printed_setting_equals_its_simulation(rung):
-    plan, steps = plans.slow_link(**rung.options), 12 * rung.turn
+    plan, steps = plans.slow_link(**rung.options), 12 * rung.interval
     run = Run(plan, steps)
     kept = anchors_at(run, steps - 1)
     run_virtually(run.together(2))
@@ -113,7 +113,7 @@ def test_a_run_of_format_1_gets_nothing_that_its_release_cannot_read():
 
 
 def test_weights_of_16_bits_get_longer_rounds_instead_of_signs(monkeypatch):
-    monkeypatch.setattr("lightning_dopt.sites.fitting.Sample", lambda *_: Sample(1.0, 1.0, 0.0))
+    monkeypatch.setattr("lightning_dopt.sites.fitting.IntervalTimes", lambda *_: IntervalTimes(1.0, 1.0, 0.0))
     last = {}
     for sparse_changes in (False, True):
         run = Run(plans.slow_link(), 60)

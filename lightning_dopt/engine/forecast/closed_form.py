@@ -23,7 +23,7 @@ from lightning_dopt.engine.forecast.cost import Shapes
 from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Delay
-from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, Rung, Sample, codec_of, excess
+from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, IntervalTimes, Rung, codec_of, excess
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.transport import TwoPhase, choose, sums
 from lightning_dopt.sync.what import Fragment
@@ -136,7 +136,7 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
         slowest_phases[bits] = max(durations, key=sum, default=[0.0])
     for rung in RUNGS:
         phases = slowest_phases[rung.bits]
-        times = Sample(sum(phases) / rung.bits, step_seconds, encoding)
+        times = IntervalTimes(sum(phases) / rung.bits, step_seconds, encoding)
         if excess(rung, times, hops=len(phases)) <= 0.0:
             return rung
     return RUNGS[-1]
@@ -145,11 +145,11 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
 def on_rung(plan: Plan, rung: Rung) -> Plan:
     """Return a plan with ``fit_link`` as it runs on a rung, with fragments of about the same sizes."""
     last = plan.syncs[-1]
-    period = FRAGMENTS * rung.turn
+    period = FRAGMENTS * rung.interval
     common = last.arguments() | {"codec": codec_of(rung.bits), "apply": Delay(rung.overlap, last.apply.merge)}
     syncs = [sync for sync in plan if sync.what.slot == "gradients"]
     for k in range(FRAGMENTS):
-        own = {"when": Every(period, k * rung.turn), "what": Fragment(k, FRAGMENTS, "balanced", optional=True)}
+        own = {"when": Every(period, k * rung.interval), "what": Fragment(k, FRAGMENTS, "balanced", optional=True)}
         syncs.append(Sync(**common | own))
     return Plan(syncs)
 

@@ -201,7 +201,7 @@ class _DryRun:
         world.run(engine.after_step())
         self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
         # Ranks wait for the first fragment, by which the link is timed, before they send the second.
-        if engine.fitter is not None and engine.fitter.turns <= 2:
+        if engine.fitter is not None and engine.fitter.fragments_sent <= 2:
             self.pauses["start"] = self._waited()
 
     def validate(self) -> None:

@@ -226,7 +226,7 @@ class ConsensusModel:
     def _any_rank_has_written(self) -> Comm[bool]:
         """Whether a rank has written weights that the others do not know of yet, so that the anchors are out of date."""
         engine = self.engine
-        has_written = any(lane.holds for runner in engine.runners for lane in runner.lanes)
+        has_written = any(lane.overwritten for runner in engine.runners for lane in runner.lanes)
         flag = torch.tensor([has_written], dtype=torch.uint8, device=self._device)
         return bool((yield engine.world.all_reduce_max(flag, "consensus")))
 

@@ -237,9 +237,9 @@ class LoopDriver:
         if notice is not None:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
-        if engine.fitter is not None and engine.fitter.news is not None:
-            rung = engine.fitter.news
-            engine.fitter.news = None
+        if engine.fitter is not None and engine.fitter.unreported_rung is not None:
+            rung = engine.fitter.unreported_rung
+            engine.fitter.unreported_rung = None
             options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
             rank_zero_info(
                 f"slow_link: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"

@@ -44,7 +44,7 @@ class WrittenWeights(Writes):
         super().__init__([index.trainable[name] for name in engine.parameters], len(index.optimizers))
         self.engine = engine
         self.on_write = on_write
-        remembers = any(runner.remembers for runner in engine.runners)
+        remembers = any(runner.uses_earlier_weights for runner in engine.runners)
         ranks_synchronize = engine.together or engine.world.leave_out is not None
         self.can_restart = remembers and on_write == "agree" and ranks_synchronize
         """Whether the plan remembers weights, and ranks can agree to forget them."""
@@ -72,7 +72,7 @@ class WrittenWeights(Writes):
         """Look for writes now, unless that can wait until the optimizer's update."""
         if not self.active:
             return
-        if not self.has_begun and any(lane.holds for runner in self.engine.runners for lane in runner.lanes):
+        if not self.has_begun and any(lane.overwritten for runner in self.engine.runners for lane in runner.lanes):
             # The run was saved between a write and the agreement on it.
             self.write()
         if not self._compares_after_backward:
@@ -137,7 +137,7 @@ class WrittenWeights(Writes):
             return
         for runner in self.engine.runners:
             for lane in runner.lanes:
-                lane.holds = runner.remembers
+                lane.overwritten = runner.uses_earlier_weights
 
     def restart(self) -> None:
         """Let the plan forget earlier weights. Call it on all ranks at the same step."""

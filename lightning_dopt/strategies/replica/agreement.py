@@ -73,7 +73,7 @@ class Agreement:
         """Start to agree before a step with a sync. If the plan's messages can carry a request, send only that."""
         self._rank.look_for_writes()
         engine = self._driver.engine
-        requests = engine.carrier
+        requests = engine.agreement_requests
         trainable_changed = self._changes.trainable_changed
         # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
         cannot_wait = trainable_changed and engine.world.leave_out is None

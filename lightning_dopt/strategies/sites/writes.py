@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from lightning_dopt.engine import writes
-from lightning_dopt.engine.lines import Sample
+from lightning_dopt.engine.lines import WeightSample
 
 
 class SiteWrites(writes.Writes):
     """The writes on one rank of a site. Only :meth:`found` waits for the device."""
 
-    _marked: Sample | None = None
+    _marked: WeightSample | None = None
 
     def mark(self) -> None:
         """Remember the weights that a validation begins with."""
