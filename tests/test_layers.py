@@ -14,7 +14,7 @@ from lightning_dopt._earlier import table
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
 callbacks checkpoints cli combine comm compress contrib corrections data engine export files flat lightning loops lowrank
-optim outer plans privacy processes sites strategies sync topology
+optim outer plans pretrained privacy processes sites strategies sync topology
 _command _earlier _utils
 """
 LAYERS = """
@@ -23,7 +23,7 @@ checkpoints/format _earlier _utils/random
 _utils/tensors _utils/probe _utils/later _utils/memory _utils/units _utils/ownership _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport
 sync/ladder corrections sync/checks plan sync/elastic_checks plans
-engine engine/simulate engine/forecast sites privacy/audit lowrank
+engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
 checkpoints processes strategies/base strategies/replica strategies/named
 families strategies/slow_link strategies/lockstep export strategies/__init__ loops

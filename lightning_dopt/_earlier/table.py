@@ -128,6 +128,8 @@ class Name(NamedTuple):
 
 
 NAMES = [
+    Name("Site", ("lowrank.ranks",), "lowrank.ranks:TargetLayer"),
+    Name("load", ("export.causal_lm",), "pretrained.causal_lm:load"),
     Name("HubDesk", ("asynchronous", "asynchronous.hub_desk"), "asynchronous:RealTimeHub"),
     Name("Median", ("combine.mixing",), "combine:Median"),
     Name("Talk", ("comm", "comm.world"), "comm:Comm"),
@@ -189,6 +191,7 @@ ATTRIBUTES = [
 """Class, earlier name and present path. Pickles are renamed, too."""
 
 KEYWORDS = [
+    ("lowrank.method:Method.install", "sites", "layers"),
     ("combine.base:Combine.exchanges", "peers", "topology"),
     ("combine.base:Combine.state", "peers", "topology"),
     ("comm:lockstep", "talks", "comms"),
