@@ -18,10 +18,10 @@ from typing_extensions import override
 _DIVISIONS = ("div", "divide", "true_divide", "__truediv__")
 _IN_PLACE = ("div_", "__itruediv__", "__idiv__")
 _OWN_CALLERS = "lightning_dopt.strategies."
-"""Modules that reach the same loss in several ways, and so are no part of a :class:`Site`."""
+"""Modules that reach the same loss in several ways, and so are no part of a :class:`MeanLocation`."""
 
 
-class Site(NamedTuple):
+class MeanLocation(NamedTuple):
     """A place in the code of a loss that takes a mean."""
 
     stack: tuple[Hashable, ...]
@@ -30,8 +30,8 @@ class Site(NamedTuple):
     """How often the same run has been there before."""
 
 
-Scale = Callable[[Site, float], float]
-"""Gets the site and the denominator of a mean, and returns a factor for it."""
+Scale = Callable[[MeanLocation, float], float]
+"""Gets the location and the denominator of a mean, and returns a factor for it."""
 
 
 def with_scaled_means(loss: Callable[[], Tensor], scale: Scale) -> Tensor:
@@ -62,7 +62,7 @@ class _Means(TorchFunctionMode):
         kwargs = kwargs or {}
         name = getattr(func, "__name__", "")
         count = _denominator(func, name, args, kwargs)
-        factor = 1.0 if count is None else self._scale(self._site(), count)
+        factor = 1.0 if count is None else self._scale(self._location(), count)
         if factor == 1.0:
             return func(*args, **kwargs)
         if name in _IN_PLACE:
@@ -75,7 +75,7 @@ class _Means(TorchFunctionMode):
             return args[0] * 0.0
         return zero_of(args[0])
 
-    def _site(self) -> Site:
+    def _location(self) -> MeanLocation:
         """Identify the present mean by the calls that lead to it from the loss.
 
         The same mean must be recognized in each micro-batch, and torch tells a mode only the function and its arguments. Counting
@@ -90,7 +90,7 @@ class _Means(TorchFunctionMode):
             frame = frame.f_back
         stack = tuple(calls)
         self._repeats[stack] += 1
-        return Site(stack, self._repeats[stack] - 1)
+        return MeanLocation(stack, self._repeats[stack] - 1)
 
 
 @lru_cache(maxsize=4096)

@@ -17,12 +17,12 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from lightning_dopt.errors import RefusalError
 
 from .batches import cut_batch, samples, samples_in
-from .means import Site, with_scaled_means, zero_of
+from .means import MeanLocation, with_scaled_means, zero_of
 
 Loss = Callable[[Any, Any], Tensor]
 Seeded = Callable[[int], AbstractContextManager[Any]]
 """The context in which the loss of a micro-batch runs, with its random numbers."""
-Counts = dict[Site, float]
+Counts = dict[MeanLocation, float]
 
 CHECKED_BYTES = 1 << 26
 """The check takes as many samples as have this many bytes of output, and at least two."""
@@ -53,7 +53,7 @@ class LossShares:
         self._sums = False
         self._ignored: set[Any] = set()  # stacks of means with denominators that do not add up over samples
         self._additive: set[Any] = set()
-        self._last: Site | None = None
+        self._last: MeanLocation | None = None
         self._batch: Any = None
         self._counts: list[Counts] | None = None
 
@@ -102,24 +102,24 @@ class LossShares:
         if self._sums:
             return loss(output, parts[m])
 
-        def scale(site: Site, count: float) -> float:
-            if site.stack in self._ignored:
+        def scale(location: MeanLocation, count: float) -> float:
+            if location.stack in self._ignored:
                 return 1.0
-            if not counts or site not in counts[m]:  # a branch that the loss has not taken before
-                self._last = site
+            if not counts or location not in counts[m]:  # a branch that the loss has not taken before
+                self._last = location
                 counts[:] = recount()
-            return self._factor([row.get(site, 0.0) for row in counts], m, site, count, total / own)
+            return self._factor([row.get(location, 0.0) for row in counts], m, location, count, total / own)
 
         return with_scaled_means(partial(loss, output, parts[m]), scale) * (own / total)
 
-    def _factor(self, column: list[float], m: int, site: Site, count: float, by_samples: float) -> float:
+    def _factor(self, column: list[float], m: int, location: MeanLocation, count: float, by_samples: float) -> float:
         """The factor with which a mean counts by its denominator, although its micro-batch counts by samples."""
         if self.check and not math.isclose(count, column[m], rel_tol=1e-5):
             raise RefusalError(
                 "the loss takes a mean over a number of elements that depends on the network's output, so that micro-batches "
                 f"cannot be weighted in advance; {self.advice}"
             )
-        if not sum(column) or (site.stack not in self._additive and len(set(column)) == 1):
+        if not sum(column) or (location.stack not in self._additive and len(set(column)) == 1):
             return 1.0
         factor = count / sum(column) * by_samples
         return 1.0 if math.isclose(factor, 1.0, rel_tol=1e-14) else factor
@@ -134,12 +134,12 @@ class LossShares:
                 found.append(self._denominators(_stand_in(output, samples(parts[m]), samples(part)), part, self._last))
         return found
 
-    def _denominators(self, output: Any, part: Any, last: Site | None = None) -> Counts:
+    def _denominators(self, output: Any, part: Any, last: MeanLocation | None = None) -> Counts:
         found: Counts = {}
 
-        def note(site: Site, count: float) -> float:
-            found[site] = count
-            if site == last:
+        def note(location: MeanLocation, count: float) -> float:
+            found[location] = count
+            if location == last:
                 raise _Counted
             return 1.0
 
@@ -202,11 +202,11 @@ class LossShares:
         for k, piece in enumerate(pieces):
             with seeded(k):
                 counts.append(self._denominators(piece, parts[k]))
-        for site, total in totals.items():
-            added = sum(row.get(site, 0.0) for row in counts)
+        for location, total in totals.items():
+            added = sum(row.get(location, 0.0) for row in counts)
             allowed = abs(total - added / len(parts)) if random else 1e-3 * abs(total)
-            (self._additive if abs(total - added) <= allowed else self._ignored).add(site.stack)
-        self._last = next((site for site in reversed(totals) if site.stack not in self._ignored), None)
+            (self._additive if abs(total - added) <= allowed else self._ignored).add(location.stack)
+        self._last = next((location for location in reversed(totals) if location.stack not in self._ignored), None)
         return counts
 
 
