@@ -7,14 +7,14 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from lightning_dopt.sites.background import Background
+from lightning_dopt.sites.background import EventLoopThread
 from lightning_dopt.sites.status import connect
 from lightning_dopt_command import readings
 
 
 def last_losses(url: str, options: Mapping[str, Any] | None) -> dict[str, dict[str, float]]:
     """Return the last loss that each machine has reported, by step. A failure is only a warning: the model matters more."""
-    background = Background()
+    background = EventLoopThread()
     try:
         found = background.run(_last_readings(url, options))
     except (OSError, ValueError) as error:

@@ -31,7 +31,7 @@ from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.trainer_folders import FILE
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base import checks, outer_momentum, start
-from lightning_dopt.strategies.sites.rounds import length_of
+from lightning_dopt.strategies.sites.batches import length_of
 
 _ONLY_METRICS = {
     ("transformers.trainer", "Trainer"): "_track_num_input_tokens",

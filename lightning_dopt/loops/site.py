@@ -28,10 +28,11 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.log import SECRET
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.strategies.sites.batches import length_of
 from lightning_dopt.strategies.sites.leader import Leader, StoppedError
-from lightning_dopt.strategies.sites.rounds import SiteRounds, length_of
+from lightning_dopt.strategies.sites.rounds import SiteRounds
 from lightning_dopt.topology import Complete, Hierarchical, Sites
 
 T = TypeVar("T")
@@ -71,7 +72,7 @@ class SiteRun(Run):
         if unknown:
             raise RefusalError(f"attach(site_options=...): no option {min(unknown)!r}; there are {', '.join(_OPTIONS)}")
         self._store_options = dict(site_options.pop("store_options", None) or {})
-        self._options = Options(
+        self._options = SiteOptions(
             **{"name": hosted.site_name(), **site_options},
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
@@ -102,7 +103,7 @@ class SiteRun(Run):
         self.site_number = self.rounds.loaders.number
 
     def _lead(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        with failure.answers("round between sites", self.global_rank, self.engine.step, self.watch):
+        with failure.answers("round between machines", self.global_rank, self.engine.step, self.watch):
             return self.rounds.leader.run(make)
 
     @contextmanager

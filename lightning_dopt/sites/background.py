@@ -26,7 +26,7 @@ _requests: ContextVar[Requests] = ContextVar("requests")
 """Each call of ``run`` has its own, so that a later one never serves a coroutine that was cancelled."""
 
 
-class Background:
+class EventLoopThread:
     """Runs coroutines in a thread of its own. They can hand work back to the thread that waits for them."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ from functools import lru_cache
 from statistics import median
 
 from .log import OUTSIZED, REPLACED, SAME_NAME, WRITTEN_ALONE, Offer, OfferKey, Record
-from .options import Averaging, Options
+from .options import Averaging, SiteOptions
 
 LATE_WEIGHT = 0.5  # a late change was computed from the anchors of the round before
 NORM_LIMIT = 3.0
@@ -100,7 +100,7 @@ class Quorum:
         begins: When the other sites are due: now, unless this site has offered early.
     """
 
-    def __init__(self, options: Options, timing: Timing, begins: float) -> None:
+    def __init__(self, options: SiteOptions, timing: Timing, begins: float) -> None:
         self.options = options
         self.timing = timing
         self.begins = begins

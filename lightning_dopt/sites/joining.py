@@ -20,7 +20,7 @@ from lightning_dopt.plan import Plan
 
 from .client import Client, now
 from .log import FORMAT, FOUNDER, MODEL, RUN, open_run, run_object, to_json
-from .options import OWNER, Options
+from .options import OWNER, SiteOptions
 from .stores import NoCreateError, Store
 
 T = TypeVar("T")
@@ -70,7 +70,7 @@ class RunEntry:
     """A site that has entered a run, before it has a model."""
 
     client: Client
-    options: Options
+    options: SiteOptions
     number: int
     token: str
     """The random part of its name in this start."""
@@ -104,7 +104,7 @@ class RunEntry:
 
 async def enter(
     store: Store,
-    options: Options,
+    options: SiteOptions,
     plan: Plan,
     warn: Callable[[str], None],
     token: str | None = None,
@@ -300,7 +300,7 @@ async def _refuse_foreign_files(client: Client) -> None:
             raise RefusalError(f"{client.store.url} has files in {folder}/, but no run; take an empty folder or path")
 
 
-async def _claim_number(client: Client, options: Options) -> int:
+async def _claim_number(client: Client, options: SiteOptions) -> int:
     """Return the number of this site's name, which gives its seeds and its share. A new name claims a free one."""
     name = options.name
     own = to_json(options.name)

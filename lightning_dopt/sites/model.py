@@ -17,7 +17,7 @@ from lightning_dopt.plan import Sync
 
 from . import pretrained, snapshots
 from .anchors import Anchor
-from .background import Background
+from .background import EventLoopThread
 from .client import Client, DamagedError
 from .fragments import FlatFragment
 from .joining import WaitReminder
@@ -25,7 +25,7 @@ from .layout import Layout
 from .live import tensors_of
 from .log import MODEL, RUN, Record, at, parse_record, steps_in
 from .member import Member
-from .options import Options
+from .options import SiteOptions
 from .places import is_hosted, locate, own_copy
 from .pretrained import Lookup
 from .results import Result
@@ -76,7 +76,7 @@ def read_model(
         finally:
             await client.store.close()
 
-    background = Background()  # notebooks have a running event loop already
+    background = EventLoopThread()  # notebooks have a running event loop already
     try:
         return background.run(read())
     finally:
@@ -116,7 +116,7 @@ async def model_in(
     newest = max([head.step, *steps_in(await client.names("rounds"))])
     problem = "its plan has components of your own; import them, and call export_checkpoint"
     if layout is not None:
-        member = Member(client, Options("export"), number=-1, token="", layout=layout, start=model["start"])
+        member = Member(client, SiteOptions("export"), number=-1, token="", layout=layout, start=model["start"])
         head, problem = await _replay(member, anchors, head, newest)
     has_ended = head.last and not head.stopped
     return {

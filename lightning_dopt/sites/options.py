@@ -16,7 +16,7 @@ OWNER = "SiteStrategy"
 
 
 @dataclass(frozen=True)
-class Options:
+class SiteOptions:
     """How a site takes part in a run; see :class:`~lightning_dopt.SiteStrategy`.
 
     Raises:

@@ -329,7 +329,7 @@ def test_the_status_of_an_ended_run(plan, tmp_path, capsys):
     cli.main(["status", "store"])
     text = capsys.readouterr().out
     first, second, _, head, row, *_ = text.splitlines()
-    assert re.search(r"store: 66 values; a site sends \d+ B every \d steps$", first)
+    assert re.search(r"store: 66 values; a machine sends \d+ B every \d steps$", first)
     assert re.fullmatch(r"step 10 of 10, \d+ rounds, ended; snapshot of step 10", second)
     assert row.split()[head.split().index("samples")] == "10"
     assert "a day" not in text

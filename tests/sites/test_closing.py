@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lightning_dopt.sites.closing import Quorum, Timing, expected
 from lightning_dopt.sites.log import Offer, Record
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 
 
 def test_sites_are_expected_with_their_samples_but_at_least_one_and_at_most_ten_medians():
@@ -14,5 +14,5 @@ def test_sites_are_expected_with_their_samples_but_at_least_one_and_at_most_ten_
 
 
 def test_one_of_two_equal_sites_is_the_default_quorum_and_waits_only_for_the_grace():
-    quorum = Quorum(Options("a"), Timing.of(100.0, 2, grace=5.0), begins=0.0)
+    quorum = Quorum(SiteOptions("a"), Timing.of(100.0, 2, grace=5.0), begins=0.0)
     assert [quorum.met({0: 8.0, 1: 8.0}, {0}, now) for now in (0.0, 4.9, 5.0)] == [False, False, True]

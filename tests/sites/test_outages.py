@@ -17,7 +17,7 @@ from lightning_dopt.sites.client import Client, now
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.log import open_run
 from lightning_dopt.sites.model import model_in
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.stored_plan import stored_plan
 from lightning_dopt.sites.stores import FolderStore, RefusedError
 from tests.support.full import FULL
@@ -199,7 +199,7 @@ def test_a_folder_that_another_site_removes_meanwhile_is_made_again(tmp_path, mo
         raise FileExistsError(17, "File exists", str(path))
 
     monkeypatch.setattr(os, "mkdir", mkdir)
-    assert run_virtually(joining.enter(FolderStore(tmp_path), Options("a"), DILOCO, print)).number == 0
+    assert run_virtually(joining.enter(FolderStore(tmp_path), SiteOptions("a"), DILOCO, print)).number == 0
 
 
 # ---------------------------------------------------------------------- never locked in

@@ -21,7 +21,7 @@ from lightning_dopt.cli import main
 from lightning_dopt.sites import joining, stores
 from lightning_dopt.sites.client import Client
 from lightning_dopt.sites.host.invitation import VARIABLE
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.stores import BucketStore, RefusedError, open_store
 from tests.support import hosts, s3
 from tests.support.clock import real_time
@@ -120,7 +120,7 @@ def test_wrong_keys_are_refused_in_one_line(bucket):
     async def enter():
         store = open_store(f"s3://{s3.BUCKET}/run", bucket | {"secret_access_key": "wrong"})
         with pytest.raises(RefusedError, match="access is denied") as raised:
-            await joining.enter(store, Options("a"), plans.diloco(), print)
+            await joining.enter(store, SiteOptions("a"), plans.diloco(), print)
         return str(raised.value)
 
     assert "\n" not in in_fork(enter)
@@ -240,8 +240,10 @@ def test_a_folder_without_hard_links_needs_a_closer(tmp_path, monkeypatch):
 
     monkeypatch.setattr(os, "link", link)
     with pytest.raises(ValueError, match="closer=NAME"):
-        asyncio.run(joining.enter(open_store(str(tmp_path)), Options("a"), plans.diloco(), print))
+        asyncio.run(joining.enter(open_store(str(tmp_path)), SiteOptions("a"), plans.diloco(), print))
     assert (
-        asyncio.run(joining.enter(open_store(str(tmp_path)), Options("0", closer="0"), plans.diloco(), print)).number
+        asyncio.run(
+            joining.enter(open_store(str(tmp_path)), SiteOptions("0", closer="0"), plans.diloco(), print)
+        ).number
         == 0
     )

@@ -16,7 +16,7 @@ from safetensors.torch import load
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.client import now
 from lightning_dopt.sites.layout import Layout
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
 from tests.support.virtual_store import Bucket, VirtualStore, run_virtually
 
@@ -83,7 +83,7 @@ class Run:
 
     async def enter(self, name, store=None, **options):
         self.starts += 1
-        options = Options(str(name), **self.options | options)
+        options = SiteOptions(str(name), **self.options | options)
         return await joining.enter(
             store or VirtualStore(self.bucket),
             options,

@@ -19,7 +19,7 @@ from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.layout import Layout
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sync.ladder import Rung
 from tests.support.virtual_host import HostBucket, HostLink
@@ -97,7 +97,9 @@ class _Training:
 
     async def enter(self, bucket: HostBucket) -> joining.Entry:
         link = HostLink(bucket, ROUND_TRIP, MBIT * 1e6 / 8) if self.number else HostLink(bucket)
-        return await joining.enter(link, Options(f"m{self.number}"), self.plan, print, f"{self.number:08x}", _ignore)
+        return await joining.enter(
+            link, SiteOptions(f"m{self.number}"), self.plan, print, f"{self.number:08x}", _ignore
+        )
 
     async def train(self, entry: joining.Entry) -> None:
         layout = Layout(self.plan, {name: p.shape for name, p in self.weights.items()})

@@ -17,7 +17,7 @@ from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.errors import Refusal, as_refusal
-from lightning_dopt.sites.background import Background
+from lightning_dopt.sites.background import EventLoopThread
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ class Leader:
     def __init__(self, timeout: timedelta, signaled: Callable[[], bool]) -> None:
         self.leads = dist.get_rank() == 0
         self.signaled = signaled
-        self.background = Background() if self.leads else None
+        self.background = EventLoopThread() if self.leads else None
         self._every = min(1.0, timeout.total_seconds() / 4)
         self._mesh = Mesh(timeout, rank=dist.get_world_size())
         self._group = self._mesh.group("rank", "gloo", "site") if dist.get_world_size() > 1 else None

@@ -26,7 +26,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.joining import RunEntry
 from lightning_dopt.sites.layout import Layout
-from lightning_dopt.sites.options import Options
+from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.stores import Store, open_store
 from lightning_dopt.strategies.base.loop import Loop
@@ -35,7 +35,6 @@ from lightning_dopt.strategies.base.written import updates_last
 from lightning_dopt.strategies.sites import hosted
 from lightning_dopt.strategies.sites.accounting import StoreAccount, metrics_of
 from lightning_dopt.strategies.sites.batches import BatchSums
-from lightning_dopt.strategies.sites.batches import length_of as length_of
 from lightning_dopt.strategies.sites.constants import constants
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
@@ -120,7 +119,7 @@ class SiteRounds:
 
     # ------------------------------------------------------------------ start
 
-    def enter(self, url: str, options: Options, store_options: Mapping[str, Any]) -> bool:
+    def enter(self, url: str, options: SiteOptions, store_options: Mapping[str, Any]) -> bool:
         """Enter the run, which needs no model yet. Return whether it began with the ``slow_link`` of 0.1.0, which it keeps.
 
         Raises:

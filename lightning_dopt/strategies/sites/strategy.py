@@ -35,7 +35,7 @@ from lightning_dopt.lightning import (
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.log import SECRET
-from lightning_dopt.sites.options import OWNER, Averaging, Options
+from lightning_dopt.sites.options import OWNER, Averaging, SiteOptions
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.driver import MachineEngine
@@ -119,7 +119,7 @@ class AtSite(BaseStrategy):
         seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
         if name is None:
             name = hosted.site_name()
-        self.site_options = Options(
+        self.site_options = SiteOptions(
             name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds, folder=hosted.folder()
         )
         self.store_options = dict(store_options or {})
@@ -170,7 +170,7 @@ class AtSite(BaseStrategy):
         if trainer.fast_dev_run:
             self._trial = tempfile.TemporaryDirectory()
             url = self._trial.name
-            options = Options(options.name, shares=options.shares)
+            options = SiteOptions(options.name, shares=options.shares)
             rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
         self.began_earlier = rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
