@@ -204,9 +204,6 @@ class RankFiles(ParallelStrategy):
         super().on_exception(exception)
 
 
-HasStore = RankFiles
-
-
 def mark_unfinished(checkpoint: State, module: LightningModule) -> None:
     """Note in a checkpoint how far the module's fit is, unless that has reached its end."""
     trainer = module.trainer

@@ -14,7 +14,7 @@ from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.run_status import RunStatus
-from lightning_dopt.checkpoints.rank_files import HasStore
+from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.checkpoints.whole_files import WholeFiles
 from lightning_dopt.cli import experiment, names, trackers
 from lightning_dopt.cli.advice import advice_as_options
@@ -125,7 +125,7 @@ class DoptCLI(LightningCLI):
         except (ValueError, TypeError, ImportError, OSError, RuntimeError, MisconfigurationException) as error:
             # Only constructors have run. Those of Lightning, torch and timm refuse arguments with all of these classes.
             raise BadInputError(one_line(str(error))) from error
-        if missing and not isinstance(self.trainer.strategy, HasStore):  # which also looks on the other nodes
+        if missing and not isinstance(self.trainer.strategy, RankFiles):  # which also looks on the other nodes
             raise missing
 
     def instantiate_trainer(self, **kwargs: Any) -> Trainer:

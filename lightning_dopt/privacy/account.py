@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from lightning_dopt.checkpoints.own_paths import OwnPaths
-from lightning_dopt.checkpoints.rank_files import HasStore
+from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.lightning import Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.budget import Budget, SharedHistory
 from lightning_dopt.privacy.journal import FOLDER, Journal
@@ -68,7 +68,7 @@ class Account:
         savers = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
         folders = [str(folder) for folder in savers if folder and not trainer.fast_dev_run]  # type: ignore[attr-defined]
         resumed = [folder_of(trainer.ckpt_path)] if loaded is not None and trainer.ckpt_path else []
-        paths = trainer.strategy.store.paths if isinstance(trainer.strategy, HasStore) else OwnPaths()
+        paths = trainer.strategy.store.paths if isinstance(trainer.strategy, RankFiles) else OwnPaths()
         if loaded is not None:
             places = [place for folder in [*resumed, *folders] for place in paths.places(folder)]
             self._recover(trainer, loaded, journal.read([*places, *_local(loaded["folders"])]))
