@@ -128,6 +128,11 @@ class Name(NamedTuple):
 
 
 NAMES = [
+    Name(
+        "Run",
+        ("planner", "planner.run", "strategies.planned.planner", "strategies.planned.planner.run"),
+        "planner:Workload",
+    ),
     Name("Site", ("lowrank.ranks",), "lowrank.ranks:TargetLayer"),
     Name("load", ("export.causal_lm",), "pretrained.causal_lm:load"),
     Name("HubDesk", ("asynchronous", "asynchronous.hub_desk"), "asynchronous:RealTimeHub"),

@@ -18,7 +18,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.checks import warn_of_averages
 from lightning_dopt.strategies.planned import facts
-from lightning_dopt.strategies.planned.planner import Candidate, Choice, Run, evidence, report
+from lightning_dopt.strategies.planned.planner import Candidate, Choice, Workload, evidence, report
 from lightning_dopt.strategies.planned.planner.choice import WORTH, Prefer, check_preferences, choose_for
 from lightning_dopt.strategies.planned.planner.cost import ADAM_COPIES, candidate, plan_of
 from lightning_dopt.strategies.planned.planner.probe import copy_speed, measure_link, rounded
@@ -35,7 +35,7 @@ WINDOW = 50
 _KEY = "lightning_dopt_planned"
 
 Chosen = dict[str, Any]
-"""A choice in a checkpoint: ``method``, ``options``, ``mbit``, ``ms``, and other fields of :class:`Run`."""
+"""A choice in a checkpoint: ``method``, ``options``, ``mbit``, ``ms``, and other fields of :class:`Workload`."""
 
 
 class PlannedStrategy(ReplicaStrategy):
@@ -224,7 +224,7 @@ class PlannedStrategy(ReplicaStrategy):
         last = self._trainer.global_step + 1 >= self._trainer.estimated_stepping_batches > 0
         return steps >= MEASURED or last or self.step_seconds is not None or self.leave_out > 0
 
-    def _measured_run(self) -> tuple[Run, list[float]]:
+    def _measured_run(self) -> tuple[Workload, list[float]]:
         """Combine the measurements of all ranks to one run; also return each rank's seconds per step. Collective."""
         assert self._steps is not None
         assert self._link is not None
@@ -251,7 +251,7 @@ class PlannedStrategy(ReplicaStrategy):
         )
         backward = min(step, rounded(max(rank["backward"] for rank in ranks)))
         equal_nodes = all(rank["within"] == self.num_processes for rank in ranks)
-        run = Run(
+        run = Workload(
             self.world_size,
             facts.shapes(module),
             int(self.steps or trainer.estimated_stepping_batches),
@@ -309,7 +309,7 @@ class PlannedStrategy(ReplicaStrategy):
         self._begin_watch()
         rank_zero_info("\n".join(filter(None, [report(self.choice), change, slow_rank(seconds, self.choice.best)])))
 
-    def _confirmed(self, run: Run, first: Candidate) -> Choice:
+    def _confirmed(self, run: Workload, first: Candidate) -> Choice:
         """Choose again, but keep the first choice unless another method gains more than the change costs."""
         choice = choose_for(run, self.prefer, self.max_loss, self._objection)
         kept = candidate(first.method, first.options, run)
@@ -358,7 +358,7 @@ class PlannedStrategy(ReplicaStrategy):
             return
         fields = dict(self._chosen)
         method, options, link = fields.pop("method"), fields.pop("options"), Link(fields.pop("mbit"), fields.pop("ms"))
-        run = Run(self.world_size, facts.shapes(self._module), link=link, **fields)
+        run = Workload(self.world_size, facts.shapes(self._module), link=link, **fields)
         if self.world_size == 1 or self.world_size % run.within:  # resumed on other nodes
             return
         self._times = SharedTimes(self.world.ledger, WINDOW)
@@ -433,6 +433,8 @@ def _stored(choice: Choice) -> Chosen:
     """Return a choice as plain data."""
     best, link = choice.best, choice.run.link
     fields = {
-        f.name: getattr(choice.run, f.name) for f in dataclass_fields(Run) if f.name not in ("n", "parameters", "link")
+        f.name: getattr(choice.run, f.name)
+        for f in dataclass_fields(Workload)
+        if f.name not in ("n", "parameters", "link")
     }
     return {"method": best.method, "options": dict(best.options), "mbit": link.mbit, "ms": link.ms, **fields}

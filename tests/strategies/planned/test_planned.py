@@ -23,7 +23,7 @@ import lightning_dopt as dopt
 from lightning_dopt import Link, PlannedStrategy, ReplicaStrategy, cli
 from lightning_dopt.engine.forecast import square_layers
 from lightning_dopt.strategies.planned import facts, step_times
-from lightning_dopt.strategies.planned.planner import Run, choose
+from lightning_dopt.strategies.planned.planner import Workload, choose
 from lightning_dopt.strategies.planned.planner.cost import candidate
 from lightning_dopt.strategies.planned.planner.probe import link_of, measure_link
 from lightning_dopt.strategies.planned.planner.report import slow_rank
@@ -353,7 +353,7 @@ def test_the_watch_reports_a_slower_link_once() -> None:
     best = planned.best
     watch = PlanWatch(planned.run, best.method, best.options)
     assert not any(watch.add(0.13, 0.001) for _ in range(5))
-    now = Run(4, model, 6000, Link(4, 25), 0.13)
+    now = Workload(4, model, 6000, Link(4, 25), 0.13)
     seconds = candidate(best.method, best.options, now).seconds_per_step
     said = [watch.add(0.13, seconds - 0.13) for _ in range(10)]
     assert [k for k, text in enumerate(said) if text] == [PATIENCE - 1]

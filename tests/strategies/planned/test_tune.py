@@ -15,7 +15,7 @@ from lightning_dopt import Link, Plan, ReplicaStrategy
 from lightning_dopt.cli import BadInputError, run
 from lightning_dopt.engine.forecast import forecast, square_layers
 from lightning_dopt.engine.forecast.closed_form import closed_form
-from lightning_dopt.strategies.planned.planner import Candidate, Choice, Run, choose, cost, evidence, report
+from lightning_dopt.strategies.planned.planner import Candidate, Choice, Workload, choose, cost, evidence, report
 from lightning_dopt.strategies.planned.planner.cost import in_one_message
 from tests.support.command import command
 
@@ -114,7 +114,7 @@ def test_one_machine_is_a_row_and_is_advised_where_a_second_does_not_pay() -> No
 
 def test_many_tensors_are_stacked_without_changing_the_advice() -> None:
     many = square_layers(40_000_000, 256)
-    run = Run(2, many, 1000, Link(20, 25), 0.5)
+    run = Workload(2, many, 1000, Link(20, 25), 0.5)
     assert len(run.coarse) < 130 < 600 < len(many)
     assert sum(map(math.prod, run.coarse.values())) == run.count
     slow_link = next(each for each in choose(2, many, 1000, run.link, 0.5).candidates if each.method == "slow_link")
@@ -156,7 +156,7 @@ def test_nodes_become_sites() -> None:
     assert sites.options["within"] == 8
     assert sites.plan.syncs[0].topology.site_size == 8
     options = {name: value for name, value in sites.options.items() if name != "within"}
-    two = cost.candidate(sites.method, options, Run(2, LARGE, 50_000, link, 2.0))
+    two = cost.candidate(sites.method, options, Workload(2, LARGE, 50_000, link, 2.0))
     assert (sites.seconds_per_step, sites.loss) == (two.seconds_per_step, two.loss)
     assert "sites" in choose(16, LARGE, 50_000, link, 2.0).dropped
 
@@ -175,7 +175,7 @@ def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts() -> 
         told = forecast(each.plan, 2, SMALL, 60, link, validate_every=18)
         at_the_end = told.bytes[0] if each.method == "lo_fi" else 0  # its only sync
         assert each.mean_bytes + each.final_bytes == told.mean_bytes + at_the_end, each.name
-    run = Run(2, SMALL, 100, link, 0.1, validate_every=10, save_every=25)
+    run = Workload(2, SMALL, 100, link, 0.1, validate_every=10, save_every=25)
     assert run.evaluations() == len({*range(10, 101, 10), *range(25, 101, 25)})
     assert run.evaluations(multiple_of=15) == len({30, 60, 75, 90})
 

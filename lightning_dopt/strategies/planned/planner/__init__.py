@@ -4,6 +4,6 @@ from .choice import Choice, choose
 from .cost import Candidate
 from .evidence import Loss
 from .report import report
-from .run import Run
+from .run import Workload
 
-__all__ = ["Candidate", "Choice", "Loss", "Run", "choose", "report"]
+__all__ = ["Candidate", "Choice", "Loss", "Workload", "choose", "report"]

@@ -16,7 +16,7 @@ from lightning_dopt.engine.forecast import Shapes
 from . import evidence
 from .cost import Candidate, candidate
 from .methods import calls
-from .run import COPY_SPEEDS, Run
+from .run import COPY_SPEEDS, Workload
 
 Prefer = Literal["time", "loss"]
 Objection = Callable[[Candidate], str | None]
@@ -32,7 +32,7 @@ SLOWEST = 1.5
 class Choice:
     """The candidates, and which of them to take."""
 
-    run: Run
+    run: Workload
     best: Candidate
     candidates: tuple[Candidate, ...]
     """All candidates, the one that is expected to reach the loss of DDP first at the beginning."""
@@ -107,7 +107,7 @@ def choose(
         ValueError: a number out of range.
     """
     check_preferences("choose", prefer, max_loss)
-    run = Run(
+    run = Workload(
         n,
         parameters,
         steps,
@@ -130,7 +130,7 @@ def choose(
 
 
 def choose_for(
-    run: Run, prefer: Prefer = "time", max_loss: float | None = None, objection: Objection | None = None
+    run: Workload, prefer: Prefer = "time", max_loss: float | None = None, objection: Objection | None = None
 ) -> Choice:
     """Choose a method for a run, see :func:`choose`; ``objection`` must allow at least one candidate."""
     wanted, dropped = calls(run)
@@ -167,7 +167,7 @@ def _too_lossy(each: Candidate, max_loss: float | None) -> str | None:
     return f"the expected loss is above max_loss={max_loss}" if lossy else None
 
 
-def _too_large(each: Candidate, run: Run) -> str | None:
+def _too_large(each: Candidate, run: Workload) -> str | None:
     if run.memory is None or each.memory <= run.memory:
         return None
     return f"needs more than the {as_bytes(run.memory)} of memory"
@@ -184,14 +184,14 @@ def _fastest(candidates: list[Candidate]) -> Candidate:
     return next((each for each in clearly if each.method == "ddp"), min(near, key=lambda each: each.total_bytes))
 
 
-def _closest(candidates: list[Candidate], run: Run) -> Candidate:
+def _closest(candidates: list[Candidate], run: Workload) -> Candidate:
     """The candidate with the lowest expected loss among those that hardly wait; if all wait, among the fastest."""
     limit = SLOWEST * max(run.steps * run.step_seconds, min(each.total_seconds for each in candidates))
     allowed = [each for each in candidates if each.total_seconds <= limit]
     return min(allowed, key=lambda c: (c.loss.likely if c.loss else 1.0, c.method != "ddp", c.total_bytes))
 
 
-def _reason(best: Candidate, candidates: list[Candidate], run: Run, prefer: Prefer) -> str:
+def _reason(best: Candidate, candidates: list[Candidate], run: Workload, prefer: Prefer) -> str:
     ddp = next(each for each in candidates if each.method == "ddp")
     share = 1 - run.steps * run.step_seconds / best.total_seconds
     overhead = f"waiting and encoding take {100 * share:.0f} % of the time"

@@ -26,7 +26,7 @@ from lightning_dopt.sync.what import Gradients
 
 from . import evidence
 from .evidence import Loss, Measured
-from .run import Run
+from .run import Workload
 
 Options = Mapping[str, int | float | str]
 
@@ -153,7 +153,7 @@ def overlap_of(method: str, options: Options) -> int:
     return max(sync.apply.delay for sync in plan_of(method, options))
 
 
-def candidate(method: str, options: Options, run: Run) -> Candidate:
+def candidate(method: str, options: Options, run: Workload) -> Candidate:
     """Forecast the cost and the loss of a method, which must be one that :func:`choose` considers."""
     every = int(options.get("sync_every", 1))
     cost = _gradients(method, run) if method in evidence.GRADIENTS else _rounds(method, options, run)
@@ -186,7 +186,7 @@ def candidate(method: str, options: Options, run: Run) -> Candidate:
     )
 
 
-def _encoding(method: str, options: Options, run: Run) -> float:
+def _encoding(method: str, options: Options, run: Workload) -> float:
     """Seconds of the device for one exchange of all parameters."""
     copied = evidence.ENCODING[codec_of(method, options)] * run.count
     if method == "slow_link":
@@ -195,7 +195,7 @@ def _encoding(method: str, options: Options, run: Run) -> float:
     return 4 * copied / run.copy_speed
 
 
-def slow_link_rung(run: Run, within: int = 1) -> Rung:
+def slow_link_rung(run: Workload, within: int = 1) -> Rung:
     """Return the rounds and bits on which ``slow_link`` settles in a run. A site counts as one rank."""
     link = run.link if within > 1 else _shared_link(run)
     encoding = _encoding("slow_link", {}, run) / FRAGMENTS
@@ -204,7 +204,7 @@ def slow_link_rung(run: Run, within: int = 1) -> Rung:
     return rung
 
 
-def _loss(method: str, options: Options, run: Run) -> Loss | None:
+def _loss(method: str, options: Options, run: Workload) -> Loss | None:
     if method in evidence.GRADIENTS:
         return (evidence.FINE_TUNING_GRADIENTS if run.pretrained else evidence.GRADIENTS)[method]
     replicas = run.n // int(options.get("within", 1))
@@ -217,7 +217,7 @@ def _loss(method: str, options: Options, run: Run) -> Loss | None:
     return evidence.local_steps(replicas, run.count, run.steps, every, overlap, codec_of(method, options), pictures)
 
 
-def _means(method: str, every: int, run: Run) -> tuple[int, int]:
+def _means(method: str, every: int, run: Workload) -> tuple[int, int]:
     """Count the means of the replicas in a run, and those of them at its end."""
     if method in evidence.GRADIENTS:
         return 0, 0
@@ -226,7 +226,7 @@ def _means(method: str, every: int, run: Run) -> tuple[int, int]:
     return run.evaluations(), 1
 
 
-def _jitter(method: str, options: Options, run: Run) -> float:
+def _jitter(method: str, options: Options, run: Workload) -> float:
     """Seconds per step that ranks wait for the slowest; its delays average out over the steps of a round."""
     if "within" in options:
         return run.jitter_seconds
@@ -238,7 +238,7 @@ def _jitter(method: str, options: Options, run: Run) -> float:
 # ---------------------------------------------------------------------- bytes and waiting per step: least, likely, most
 
 
-def _gradients(method: str, run: Run) -> tuple[float, tuple[float, ...]]:
+def _gradients(method: str, run: Workload) -> tuple[float, tuple[float, ...]]:
     """Gradients travel in buckets during the backward pass: the first leaves when it is full, the last one after the pass."""
     message = _message(method, run)
     whole = message.seconds_per_step
@@ -249,7 +249,7 @@ def _gradients(method: str, run: Run) -> tuple[float, tuple[float, ...]]:
     return message.bytes_per_step, (waiting, waiting, whole)  # a busy processor may hide nothing
 
 
-def _message(method: str, run: Run) -> ClosedForm:
+def _message(method: str, run: Workload) -> ClosedForm:
     """The cost of all gradients in one message."""
     if method == "powersgd":  # two sums, one for each factor
         nbytes = factor_bytes(run)
@@ -262,20 +262,20 @@ def _message(method: str, run: Run) -> ClosedForm:
     return found
 
 
-def factor_bytes(run: Run) -> int:
+def factor_bytes(run: Workload) -> int:
     """Return the bytes of a message of ``powersgd()``."""
     shapes = Counter(tuple(shape) for shape in run.parameters.values())
     return sum(count * LowRank(4).payload_bytes(shape) for shape, count in shapes.items())
 
 
-def _shared_link(run: Run) -> Link:
+def _shared_link(run: Workload) -> Link:
     """A rank's part of its node's link, for messages to all other ranks. A ring crosses that link only once."""
     if not run.has_sites:
         return run.link
     return Link(run.link.mbit * (run.n - 1) / (run.within * (run.n - run.within)), run.link.ms)
 
 
-def _outer_buckets(run: Run) -> tuple[float, float]:
+def _outer_buckets(run: Workload) -> tuple[float, float]:
     """The shares of the first and the last bucket in all gradients."""
     sizes = [math.prod(shape) for shape in run.parameters.values()]
     fields = [
@@ -285,7 +285,7 @@ def _outer_buckets(run: Run) -> tuple[float, float]:
     return parts[-1].numel / run.count, parts[0].numel / run.count
 
 
-def _rounds(method: str, options: Options, run: Run) -> tuple[float, tuple[float, ...]]:
+def _rounds(method: str, options: Options, run: Workload) -> tuple[float, tuple[float, ...]]:
     if method == "lo_fi":
         return 0.0, (0.0, 0.0, 0.0)
     found = between_replicas(method, options, run)
@@ -293,7 +293,7 @@ def _rounds(method: str, options: Options, run: Run) -> tuple[float, tuple[float
     return found.bytes_per_step, (waiting, waiting, waiting)
 
 
-def between_replicas(method: str, options: Options, run: Run) -> ClosedForm:
+def between_replicas(method: str, options: Options, run: Workload) -> ClosedForm:
     """Forecast the rounds of a method with local steps. A site counts as one rank: links inside it take no time."""
     plan = plan_of(method, {option: value for option, value in options.items() if option != "within"})
     within = int(options.get("within", 1))
@@ -311,7 +311,7 @@ def in_one_message(plan: Plan) -> Plan:
 # ---------------------------------------------------------------------- memory
 
 
-def _memory(method: str, options: Options, run: Run) -> int:
+def _memory(method: str, options: Options, run: Workload) -> int:
     """Bytes on the device, with a plan's state, messages and scratch. They do not depend on the length of rounds."""
     if method == "ddp" and run.dtype.itemsize == 2:  # its buckets have the type of the weights
         return int(run.weight_bytes * (ADAM_COPIES + 1) + run.other_memory)

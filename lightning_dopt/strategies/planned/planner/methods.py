@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 
 from .cost import Options, between_replicas, factor_bytes, slow_link_rung
-from .run import Run
+from .run import Workload
 
 Call = tuple[str, Options]
 
@@ -18,7 +18,7 @@ GATHERED = 8
 """Most ranks for codecs with messages that are gathered: their bytes grow with the world size."""
 
 
-def calls(run: Run) -> tuple[list[Call], dict[str, str]]:
+def calls(run: Workload) -> tuple[list[Call], dict[str, str]]:
     """Return the calls to forecast, and the reason against each method that has none."""
     found: list[Call] = [("ddp", {}), ("compressed_ddp", {})]
     dropped: dict[str, str] = {}
@@ -52,21 +52,21 @@ def calls(run: Run) -> tuple[list[Call], dict[str, str]]:
     return found, dropped
 
 
-def _diloco(run: Run, site: Options) -> Iterator[Options]:
+def _diloco(run: Workload, site: Options) -> Iterator[Options]:
     replicas = run.n // int(site.get("within", 1))
     for every in (12, 24, 48, 100, 200, 500):
         if every * ROUNDS <= run.steps:
             yield {"sync_every": every, **_outer(replicas, run.steps // every), "codec": "int8", **site}
 
 
-def _slow_link(run: Run, site: Options) -> Iterator[Options]:
+def _slow_link(run: Workload, site: Options) -> Iterator[Options]:
     """The rung that ``slow_link`` would take by itself."""
     options = {**slow_link_rung(run, int(site.get("within", 1))).options, **site}
     if int(options["sync_every"]) * ROUNDS <= run.steps:
         yield options
 
 
-def _streaming(run: Run, codec: str) -> Iterator[Options]:
+def _streaming(run: Workload, codec: str) -> Iterator[Options]:
     """Rounds as short as the link allows, and 2, 4 and 8 times as long."""
     fragments = min(4, len(run.parameters))
     blocking: Options = {"sync_every": fragments, "fragments": fragments, "overlap": 0, "codec": codec}

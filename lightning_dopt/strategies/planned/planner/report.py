@@ -11,7 +11,7 @@ from lightning_dopt._utils.units import as_bytes, as_seconds, model_size, number
 from . import evidence
 from .choice import Choice
 from .cost import ADAM_COPIES, Candidate
-from .run import Run
+from .run import Workload
 
 SLOW = 1.3
 """Ratio to the median from which on a rank is called slow."""
@@ -79,7 +79,7 @@ def _kind(candidate: Candidate) -> object:
     return candidate.method, candidate.options.get("codec"), candidate.options.get("within")
 
 
-def _run(run: Run) -> str:
+def _run(run: Workload) -> str:
     speed = f"{number(run.link.mbit, 3)} Mbit/s" if run.link.mbit else "unlimited bandwidth"
     steps = f"{run.steps} steps of {as_seconds(run.step_seconds)}"
     steps += f" that vary by {as_seconds(run.jitter_seconds)}" if run.jitter_seconds else ""
@@ -168,7 +168,7 @@ def _cells(candidate: Candidate) -> str:
     return _row(_label(candidate), *cost, percent, _span(low, high))
 
 
-def _alone(run: Run) -> str:
+def _alone(run: Workload) -> str:
     """The row of one machine that takes the batches of all."""
     seconds = run.alone_seconds
     memory = as_bytes(run.weight_bytes * ADAM_COPIES + run.other_memory)

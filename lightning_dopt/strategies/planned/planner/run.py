@@ -20,7 +20,7 @@ _MANY = 256
 
 
 @dataclass(frozen=True)
-class Run:
+class Workload:
     """A model, its ranks and their links; :func:`choose` describes the fields."""
 
     n: int

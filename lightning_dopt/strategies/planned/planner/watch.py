@@ -9,7 +9,7 @@ from lightning_dopt.comm.link import Link
 
 from .choice import Prefer, choose_for
 from .cost import Options, candidate
-from .run import Run
+from .run import Workload
 
 CLEARLY = 1.15
 """Ratio of times from which on a difference counts."""
@@ -29,7 +29,7 @@ class PlanWatch:
     """
 
     def __init__(
-        self, run: Run, method: str, options: Options, prefer: Prefer = "time", max_loss: float | None = None
+        self, run: Workload, method: str, options: Options, prefer: Prefer = "time", max_loss: float | None = None
     ) -> None:
         self.run, self.method, self.options = run, method, options
         self.prefer, self.max_loss = prefer, max_loss
@@ -50,7 +50,7 @@ class PlanWatch:
         self._streak = self._streak + 1 if self._finding or self._streak >= PATIENCE else 0
         return self._finding if self._streak == PATIENCE else ""
 
-    def _seconds(self, run: Run) -> float:
+    def _seconds(self, run: Workload) -> float:
         return candidate(self.method, self.options, run).seconds_per_step
 
     def _compare(self, step_seconds: float, total: float) -> str:
@@ -63,7 +63,7 @@ class PlanWatch:
             return ""
         return f"{_speeds(run)} instead of {_speeds(self.run)}: {best.name} would reach the same loss {gain:.1f} times as fast"
 
-    def _link(self, run: Run, total: float) -> Link:
+    def _link(self, run: Workload, total: float) -> Link:
         """The link with which steps take as long as measured; where no rank waits, the slowest one that allows it."""
         if not _differ(self._seconds(run), total):
             return run.link
@@ -77,7 +77,7 @@ class PlanWatch:
         return Link(high, run.link.ms)
 
 
-def _speeds(run: Run) -> str:
+def _speeds(run: Workload) -> str:
     return f"{as_seconds(run.step_seconds)} per step and {number(run.link.mbit, 2)} Mbit/s"
 
 
