@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 import sys
+import zipfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-defined]
+from typing_extensions import override
 
 from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.run_status import RunStatus
 from lightning_dopt.checkpoints.rank_files import RankFiles
-from lightning_dopt.checkpoints.whole_files import WholeFiles
+from lightning_dopt.checkpoints.whole_files import WholeFiles, refuse_changed
 from lightning_dopt.cli import experiment, names, trackers
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, without_hints
@@ -104,6 +106,22 @@ class DoptCLI(LightningCLI):
         if self._is_own_command:
             command = self.config.get("subcommand")
             experiment.apply_name(self.config[command] if command else self.config)
+
+    @override
+    def _parse_ckpt_path(self) -> None:
+        """Refuse a damaged checkpoint. Recent versions of Lightning read it here, before any strategy can check it."""
+        try:
+            super()._parse_ckpt_path()
+        except Exception as error:
+            # torch.load raises errors of many classes, so the file itself must tell whether it is the cause.
+            path = self.config[self.config.subcommand].ckpt_path
+            try:
+                refuse_changed(path)
+            except Refusal as damage:
+                raise BadInputError(f"--ckpt_path={path}: {damage}") from error
+            if not zipfile.is_zipfile(path):
+                raise BadInputError(f"--ckpt_path={path}: is not a checkpoint") from error
+            raise
 
     def instantiate_classes(self) -> None:
         """See ``LightningCLI``; reports errors of a configuration that type checks cannot find."""

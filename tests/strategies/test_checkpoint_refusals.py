@@ -116,3 +116,12 @@ def test_a_bug_in_a_save_keeps_its_traceback(monkeypatch, weights_only: bool) ->
         fit(weights_only=weights_only)
     assert raised.value is bug
     assert traceback.extract_tb(bug.__traceback__)[-1].name == "fail"
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:200], lambda data: b"", lambda data: b"some text"])
+def test_a_damaged_main_file_is_one_line(damage) -> None:
+    fit()
+    file = Path("saved/a.ckpt")
+    file.write_bytes(damage(file.read_bytes()))
+    with pytest.raises(BadInputError, match=file.name):
+        fit("--ckpt_path=saved/a.ckpt")
