@@ -54,7 +54,7 @@ def measure(name: str, ranks: int) -> None:
     key = report.rung_key(name, ranks)
     if key not in whole_runs.read(RESULTS):
         whole_runs.keep(RESULTS, {key: runs.apart(runs.rung_of, JOBS[name], ranks)._asdict()})
-    rung = Rung(*whole_runs.read(RESULTS)[key].values())
+    rung = Rung(**whole_runs.read(RESULTS)[key])
     ddp = tuned(name, rung, "ddp", ranks)
     alone = tuned(name, rung, "ddp", 1, ddp)
     for seed in report.seeds(name, ranks):

@@ -53,7 +53,7 @@ def seeds(job: str, ranks: int) -> range:
 def row_of(job: str, ranks: int) -> Row:
     """Return the mean losses of a job, from the file."""
     results = json.loads((RESULTS / "second_machine.json").read_text())
-    rung = Rung(*results[rung_key(job, ranks)].values())
+    rung = Rung(**results[rung_key(job, ranks)])
 
     def losses(method: str, ranks: int) -> dict[float, list[float]]:
         """Return the losses of all seeds by rate; seed 0 comes first."""
