@@ -7,6 +7,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.optim.per_tensor import PerTensor
@@ -68,8 +69,8 @@ class FedAdagrad(Outer):
     def __init__(self, lr: float = 0.1, beta1: float = 0.0, tau: float = 1e-3) -> None:
         self.lr, self.beta1, self.tau = _checked(type(self).__name__, lr, beta1, tau)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return ServerOptimizer(anchors, "adagrad", self.lr, self.beta1, 0.0, self.tau)
 
 
@@ -94,8 +95,8 @@ class FedAdam(Outer):
         self.lr, self.beta1, self.tau = _checked(type(self).__name__, lr, beta1, tau)
         self.beta2 = check_float(type(self).__name__, "beta2", beta2, 0.0, 1.0, open_high=True)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return ServerOptimizer(anchors, self.rule, self.lr, self.beta1, self.beta2, self.tau)
 
 

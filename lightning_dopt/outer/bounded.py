@@ -27,6 +27,7 @@ from typing import get_args
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt.outer.inner import Inner
@@ -87,6 +88,7 @@ class BoundedNesterov(Nesterov):
 
     # ------------------------------------------------------------------ on each replica
 
+    @override
     def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
         """Turn changes into a message; see :meth:`Outer.shape`."""
         progress = self._progress(_rounds(message.optimizer) + 1)
@@ -152,6 +154,7 @@ class BoundedNesterov(Nesterov):
 
     # ------------------------------------------------------------------ the same on all replicas
 
+    @override
     def begin_step(self, optimizer: Optimizer, replicas: int) -> None:
         """Set the momentum of a round; see :meth:`Outer.begin_step`."""
         # Adam divides by the noise of one replica, so the mean of n changes is about sqrt(n) times shorter than DDP's step.
@@ -162,6 +165,7 @@ class BoundedNesterov(Nesterov):
             group["rounds"] = rounds
             group["momentum"] = momentum * self._progress(rounds)
 
+    @override
     def without_momentum(self, sender: Sender) -> Collection[str]:
         """Return the tables. Momentum would move a row for rounds in which no batch has it, and so none can correct it."""
         return {name for name, role in sender.roles.items() if role == "table"}
@@ -171,6 +175,7 @@ class BoundedNesterov(Nesterov):
 
     # ------------------------------------------------------------------ options
 
+    @override
     def sender(self, found: Sender) -> Sender:
         """Apply ``inner`` and ``roles`` to what was read from the optimizer and the module; see :meth:`Outer.sender`."""
         roles = dict(found.roles)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.outer.optimizers import Outer
@@ -44,8 +45,8 @@ class Isotropic(Outer):
         self.lr = check_float("Isotropic", "lr", lr, 0.0, open_low=True)
         self.momentum = check_float("Isotropic", "momentum", momentum, 0.0, 1.0, open_high=True)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return _IsotropicSGD(anchors, lr=self.lr, momentum=self.momentum, nesterov=self.momentum > 0)
 
 
@@ -62,7 +63,9 @@ class _IsotropicSGD(torch.optim.SGD):
 def with_equal_singular_values(matrix: Tensor) -> Tensor:
     """Replace all nonzero singular values of a matrix by their mean."""
     if matrix.dtype == torch.float32 and min(matrix.shape) >= _LARGE:
-        return _by_eigenvectors(matrix.T).T if matrix.shape[0] < matrix.shape[1] else _by_eigenvectors(matrix)
+        if matrix.shape[0] < matrix.shape[1]:
+            return _by_eigenvectors(matrix.T).T
+        return _by_eigenvectors(matrix)
     u, s, vh = torch.linalg.svd(matrix, full_matrices=False)
     smallest = s[0] * max(matrix.shape) * torch.finfo(s.dtype).eps
     nonzero = s > smallest

@@ -11,7 +11,7 @@ from torch import Tensor
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
 """Muon's polynomial ``a s + b s^3 + c s^5`` (Jordan et al., 2024): steep at 0, and then between 0.68 and 1.2."""
 ITERATIONS = 3
-"""They level singular values down to about a fortieth of the largest. Five gave no lower loss."""
+"""They equalize singular values down to about a fortieth of the largest. Five gave no lower loss."""
 FEW = 4
 """Up to so many directions, a step with the whole norm overshoots where rounds converge, and small convex problems diverge."""
 _TILE = 2**20
@@ -38,15 +38,21 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
         share: Weight of that result in a mix with the matrix as it was.
         project: Whether ``w`` is 1, however many directions a matrix has.
     """
+    if share == 0.0:
+        return
     by_side: dict[int, list[Tensor]] = {}
-    for tensor in tensors if share else ():
-        if _is_matrix(tensor.shape):
-            matrix = tensor.flatten(1)
-            tall = matrix if matrix.shape[0] >= matrix.shape[1] else matrix.T
-            if uses_half(tall):
-                _in_half(tall, share, project)
-            else:
-                by_side.setdefault(tall.shape[1], []).append(tall)
+    for tensor in tensors:
+        if not _is_matrix(tensor.shape):
+            continue
+        tall = tensor.flatten(1)
+        if tall.shape[0] < tall.shape[1]:
+            tall = tall.T
+        if uses_half(tall):
+            _in_half(tall, share, project)
+        else:
+            by_side.setdefault(tall.shape[1], []).append(tall)
+
+    # Matrices with the same shorter side have Gram matrices of one shape, so their iterations run as a batch.
     for side, matrices in by_side.items():
         count = max(1, _TILE // side**2)
         for first in range(0, len(matrices), count):
@@ -134,7 +140,8 @@ def _polynomial(gram: Tensor, half: bool = False) -> Tensor:
     a, b, c = COEFFICIENTS
     # All these matrices are polynomials in the Gram matrix, so their products are symmetric.
     product = _symmetric_product if half else torch.matmul
-    current, factor = gram, None
+    current = gram
+    factor = None
     for k in range(ITERATIONS):
         if half:
             step = product(current, current).mul_(c).add_(current, alpha=b)
@@ -159,5 +166,7 @@ def _multiple(energy: Tensor, overlap: Tensor, square: Tensor, project: bool) ->
 def _multiply(tall: Tensor, factor: Tensor) -> None:
     """Compute ``tall @ factor`` in place, and keep the zeros of pruned weights."""
     for rows in torch.split(tall, max(1, _TILE // len(factor))):
-        product = rows @ factor if rows.stride(1) == 1 else (factor.T @ rows.T).T  # in the layout of the rows
+        # The product gets the memory layout of the rows.
+        product = rows @ factor if rows.stride(1) == 1 else (factor.T @ rows.T).T
+        # The rows first become a mask of their non-zero elements, which needs no further memory.
         rows.sign_().abs_().mul_(product)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt._utils.identity import described
@@ -117,16 +118,16 @@ class SGD(Outer):
         if nesterov and momentum == 0.0:
             raise RefusalError("SGD(nesterov=True): needs a momentum in (0, 1), got momentum=0")
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return torch.optim.SGD(anchors, lr=self.lr, momentum=self.momentum, nesterov=self.nesterov)
 
+    @override
     def as_sgd(self) -> tuple[float, float, bool]:
-        """See :meth:`Outer.as_sgd`."""
         return self.lr, self.momentum, self.nesterov
 
+    @override
     def group_pull(self) -> tuple[str, float, float]:
-        """See :meth:`Outer.group_pull`."""
         return "lr", self.lr, self.momentum
 
 
@@ -192,12 +193,12 @@ class GossipMomentum(Outer):
         """``gamma / beta``; see :attr:`Outer.pull`."""
         return self.gamma / self.beta
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return torch.optim.SGD(anchors, lr=self.beta, momentum=self.alpha)
 
+    @override
     def group_pull(self) -> tuple[str, float, float]:
-        """See :meth:`Outer.group_pull`."""
         return "gamma", self.gamma, self.alpha
 
 
@@ -233,13 +234,16 @@ class LateMomentum(Outer):
         self.penalty = check_float("LateMomentum", "penalty", penalty, 1.0)
         self.gap_aware = check_flag("LateMomentum", "gap_aware", gap_aware)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return StaleMomentum(anchors, self.lr, self.momentum, self.clip, self.penalty, self.gap_aware)
 
+    @override
     def as_sgd(self) -> tuple[float, float, bool] | None:
         """See :meth:`Outer.as_sgd`; only without clipping and with a constant penalty."""
-        return (self.lr / self.penalty, self.momentum, False) if self.clip is None and not self.gap_aware else None
+        if self.clip is not None or self.gap_aware:
+            return None
+        return self.lr / self.penalty, self.momentum, False
 
 
 class DelayedNesterov(Outer):
@@ -268,8 +272,8 @@ class DelayedNesterov(Outer):
         self.delay = check_int("DelayedNesterov", "delay", delay, 1)
         self.spread = check_float("DelayedNesterov", "spread", spread, 0.0, 1.0 / delay)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return delayed_nesterov.DelayedNesterov(anchors, self.lr, self.momentum, self.delay, self.spread)
 
 
@@ -292,8 +296,8 @@ class Adam(Outer):
         self.beta2 = check_float("Adam", "beta2", beta2, 0.0, 1.0, open_high=True)
         self.eps = check_float("Adam", "eps", eps, 0.0)
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return torch.optim.Adam(anchors, lr=self.lr, betas=(self.beta1, self.beta2), eps=self.eps)
 
 
@@ -316,6 +320,6 @@ class FromOptimizer(Outer):
     def __repr__(self) -> str:
         return f"FromOptimizer(optimizer={described(self.optimizer)})"
 
+    @override
     def build(self, anchors: list[Tensor]) -> Optimizer:
-        """See :meth:`Outer.build`."""
         return self.optimizer(anchors)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt.outer.inner import Inner, inner_kind
 from lightning_dopt.outer.optimizers import Nesterov
@@ -17,7 +18,7 @@ ROUNDS = 16
 FIRST_STEP = 1.7
 """With Adam, the multiple of the mean change by which the ramp begins; about what DDP's step is longer than that mean."""
 MUON = 0.5
-"""Muon's factor. Its steps are level already, and lose little in a mean: the gain is then 1.2."""
+"""Muon's factor. Its steps are orthogonal already, and lose little in a mean: the gain is then 1.2."""
 SIGNS = 1.3
 """Further factor for messages of one bit, which carry only a part of the change."""
 VOCABULARY = 1.7
@@ -29,7 +30,8 @@ class ScaledNesterov(Nesterov):
 
     A momentum needs rounds to fill, and a short fine-tune has few. So it rises linearly during the first 16 rounds, and the change
     itself counts for more at first: 1.7 times with Adam, once otherwise. That multiple falls to ``lr``, while the share of
-    ``Sync(isotropic=True)`` in a change rises from a half to all. Muon's changes are never levelled, and fall to half of ``lr``.
+    ``Sync(isotropic=True)`` in a change rises from a half to all.
+    Muon's changes are not orthogonalized again, and fall to half of ``lr``.
 
     Adam and Muon divide by the noise of one replica's gradients, so the mean of ``n`` changes is shorter than DDP's step by about
     ``sqrt(n)``. From two to eight replicas the momentum rises so that the gain ``lr / (1 - momentum)`` grows by that factor, unless
@@ -53,6 +55,7 @@ class ScaledNesterov(Nesterov):
     def __init__(self, lr: float = 0.7, momentum: float = 0.7) -> None:
         super().__init__(lr, momentum)
 
+    @override
     def begin_step(self, optimizer: Optimizer, replicas: int) -> None:
         """See :meth:`Outer.begin_step`. The count of rounds is an option of the optimizer, so it is saved and reset with it."""
         momentum = 1.0 - (1.0 - self.momentum) / math.sqrt(min(max(replicas, 2), 8) / 2)
@@ -60,14 +63,21 @@ class ScaledNesterov(Nesterov):
             group["rounds"] = group.get("rounds", 0) + 1
             group["momentum"] = momentum * min(1.0, group["rounds"] / ROUNDS)
 
+    @override
     def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> Shaping:
-        """See :meth:`Outer.shaping`."""
         progress = min(1.0, (optimizer.param_groups[0].get("rounds", 0) + 1) / ROUNDS)
-        first, last = 1.0 / self.lr, MUON if inner == "muon" else 1.0
-        if inner == "adam":
-            first, last = FIRST_STEP * first, min(math.sqrt(max(sync_every, 8) / 8), 1.3) * (SIGNS if signs else 1.0)
+        first = 1.0 / self.lr
+        if inner == "muon":
+            return Shaping(first + (MUON - first) * progress, 0.0)
+        orthogonalized = 0.5 + 0.5 * progress
+        if inner != "adam":
+            return Shaping(first + (1.0 - first) * progress, orthogonalized)
+
+        first *= FIRST_STEP
+        last = min(math.sqrt(max(sync_every, 8) / 8), 1.3)
+        if signs:
+            last *= SIGNS
         factor = first + (last - first) * progress
         # The second term takes back the gain that the momentum will add.
         vocabulary = (first + (VOCABULARY - first) * progress) * (1.0 - self.momentum * progress)
-        levelled = 0.0 if inner == "muon" else 0.5 + 0.5 * progress
-        return Shaping(factor, levelled, vocabulary / factor if inner == "adam" else 1.0)
+        return Shaping(factor, orthogonalized, vocabulary / factor)

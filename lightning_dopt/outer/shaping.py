@@ -1,4 +1,4 @@
-"""What a rank does to its change before it encodes it. Senders do this, so that anchors stay equal on unlike hardware."""
+"""What a rank does to its change before it encodes it. Senders do this, so that anchors stay equal on different hardware."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Shaping(NamedTuple):
     factor: float = 1.0
     """Factor on all of it."""
     levelled: float = 1.0
-    """Share of it that an isotropic sync levels. Unless that is 0, kernels of convolutions are levelled in full."""
+    """Share of it that an isotropic sync orthogonalizes. Unless that is 0, the share is 1 for kernels of convolutions."""
     on_vocabulary: float = 1.0
     """Further factor on the tensors for which :func:`is_vocabulary` holds."""
 
@@ -92,7 +92,7 @@ class Shaping(NamedTuple):
                 change.mul_(self.factor)
 
     def apply(self, changes: Mapping[str, Tensor], masked: Collection[str], vocabularies: Collection[str]) -> None:
-        """Do all but :attr:`factor` to the changes of parameters, in place. Those in ``masked`` are not levelled."""
+        """Do all but :attr:`factor` to the changes of parameters, in place. Those in ``masked`` are not orthogonalized."""
         free = {name: change for name, change in changes.items() if name not in masked}
         others = [change for name, change in free.items() if name not in vocabularies]
         make_isotropic((change for change in others if change.dim() <= 3), self.levelled)

@@ -22,7 +22,10 @@ def outer_bound(momentum: float, nesterov: bool, share: float = 1.0) -> float:
     """
 
     def stable(s: float) -> bool:
-        top, low = (1.0 + momentum, -momentum) if nesterov else (1.0, 0.0)
+        if nesterov:
+            top, low = 1.0 + momentum, -momentum
+        else:
+            top, low = 1.0, 0.0
         w, v = share, 1.0 - share
         mixed = [w * top, w * low + v * top, v * low]  # coefficients of (w z + 1 - w)(top z + low), highest power first
         return _inside([1.0, -(1.0 + momentum) + s * mixed[0], momentum + s * mixed[1], s * mixed[2]])
@@ -30,7 +33,10 @@ def outer_bound(momentum: float, nesterov: bool, share: float = 1.0) -> float:
     low, high = 0.0, 4.0
     for _ in range(60):
         middle = (low + high) / 2
-        low, high = (middle, high) if stable(middle) else (low, middle)
+        if stable(middle):
+            low = middle
+        else:
+            high = middle
     return low
 
 

@@ -13,11 +13,11 @@ from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
-from lightning_dopt.sync.apply import Blocking, Delay, Lerp, Merge, Rebase
+from lightning_dopt.sync.apply import Apply, Blocking, Delay, Lerp, Merge, Rebase
 from lightning_dopt.sync.ladder import BITS, codec_of
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.what import Fragment
-from lightning_dopt.topology import Complete, Hierarchical, Sites
+from lightning_dopt.topology import Complete, Hierarchical, Sites, Topology
 
 
 class Rounds(IntEnum):
@@ -85,39 +85,66 @@ def slow_link(
         fixed = True
     check_int("slow_link", "sync_every", sync_every, 1)
     check_int("slow_link", "within", within, 1)
-    count = min(2, sync_every) if fragments is None else check_int("slow_link", "fragments", fragments, 1)
-    delay = 3 * sync_every // 8 if overlap is None else check_int("slow_link", "overlap", overlap, 0)
-    if count > sync_every:
-        raise RefusalError(f"slow_link(fragments={count}, sync_every={sync_every}): must be at most sync_every")
-    if delay >= sync_every:
-        raise RefusalError(f"slow_link(overlap={delay}, sync_every={sync_every}): must be below sync_every")
-    if bits is not None and codec is not None:
-        raise RefusalError(f"slow_link(bits={bits}, codec={codec!r}): give one of them")
-    if bits not in (None, *BITS):
-        raise RefusalError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
-    packing = codec_of(bits or 4) if codec is None else codec
+    count, delay = _fragments_and_delay(sync_every, fragments, overlap)
+    codec = _codec(bits, codec)
+
     streaming = of_slow_link(**earlier)
     # Saved configurations of format 4 get a ScaledNesterov, which the two earlier options replace.
     if streaming is not None and not isinstance(outer, ScaledNesterov | None):
         raise RefusalError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
+
     rule: Outer | None = outer or BoundedNesterov()
     merge: Merge = Rebase()
-    at_once = Blocking()
+    apply: Apply = Blocking()
     if streaming is not None:
-        rule, merge = outer_optimizer("slow_link", *streaming), Lerp(0.5)
-        at_once = Blocking(merge=merge)
-    rounds = [
-        Sync(
-            when=Every(sync_every, p * sync_every // count),
-            what=Fragment(p, count, "balanced", optional=True) if count > 1 else "parameters",
+        rule = outer_optimizer("slow_link", *streaming)
+        merge = Lerp(0.5)
+        apply = Blocking(merge=merge)
+    if delay > 0:
+        apply = Delay(delay, merge)
+
+    syncs = []
+    topology: Topology = Complete()
+    if within > 1:
+        syncs.append(Sync(what="gradients", topology=Sites(within)))
+        topology = Hierarchical(within, Complete())
+    for index in range(count):
+        sync = Sync(
+            # The offsets spread the fragments evenly over a round.
+            when=Every(sync_every, index * sync_every // count),
+            what=Fragment(index, count, "balanced", optional=True) if count > 1 else "parameters",
             signal="delta",
-            codec=packing,
-            topology=Hierarchical(within, Complete()) if within > 1 else Complete(),
+            codec=codec,
+            topology=topology,
             outer=rule,
-            apply=Delay(delay, merge) if delay else at_once,
+            apply=apply,
             isotropic=streaming is None,
         )
-        for p in range(count)
-    ]
-    in_sites = [Sync(what="gradients", topology=Sites(within))] if within > 1 else []
-    return Plan([*in_sites, *rounds], fit_link=not fixed and streaming is None)
+        syncs.append(sync)
+    return Plan(syncs, fit_link=not fixed and streaming is None)
+
+
+def _fragments_and_delay(sync_every: int, fragments: int | None, overlap: int | None) -> tuple[int, int]:
+    """Fill in the defaults of the two options, and check them."""
+    if fragments is None:
+        fragments = min(2, sync_every)
+    if overlap is None:
+        overlap = 3 * sync_every // 8
+    count = check_int("slow_link", "fragments", fragments, 1)
+    delay = check_int("slow_link", "overlap", overlap, 0)
+    if count > sync_every:
+        raise RefusalError(f"slow_link(fragments={count}, sync_every={sync_every}): must be at most sync_every")
+    if delay >= sync_every:
+        raise RefusalError(f"slow_link(overlap={delay}, sync_every={sync_every}): must be below sync_every")
+    return count, delay
+
+
+def _codec(bits: int | None, codec: Codec | None) -> Codec:
+    """Return the codec that one of the two options names, by default that of 4 bits."""
+    if bits is not None and codec is not None:
+        raise RefusalError(f"slow_link(bits={bits}, codec={codec!r}): give one of them")
+    if bits not in (None, *BITS):
+        raise RefusalError(f"slow_link(bits={bits!r}): must be 4 or 1; give other codecs as codec=...")
+    if codec is not None:
+        return codec
+    return codec_of(bits or 4)
