@@ -36,3 +36,5 @@ The other modules:
 
 This file imports nothing, because the engine needs ``format`` and must not import Lightning.
 """
+
+__all__: list[str] = []

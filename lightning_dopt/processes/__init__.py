@@ -10,3 +10,5 @@ A failure is **secondary** if the failure of another rank has caused it.
 * Signals: ``stop_signal`` lets all ranks stop after the same step, which ``stop_step`` finds if the next sync is far away.
   ``acknowledge`` tells the user at once that the signal has arrived.
 """
+
+__all__: list[str] = []

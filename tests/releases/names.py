@@ -14,8 +14,8 @@ from lightning_dopt._earlier import table
 FILE = Path(__file__).with_name("public_names.json")
 DOCS = Path(__file__).parents[2] / "docs"
 KEYWORD_ONLY = "*"
-MODULES = ("apply", "schedules", "what")
-"""Kinds of components that are a file, not a package."""
+NOT_PUBLIC = {"lightning", "limits", "pace", "simulate", "slots"}
+"""Lightning's own names, and moved modules that never had an ``__all__``."""
 
 
 def resolve(name):
@@ -49,9 +49,9 @@ def public():
     pages = " ".join(page.read_text() for page in DOCS.rglob("*.md") if page.stem != "upgrading")
     named = set(re.findall(r"(?:\.|def |`)([a-z]\w*)[(`]", pages))
     packages = [m.name for m in pkgutil.iter_modules(lightning_dopt.__path__) if m.ispkg and m.name[0] != "_"]
-    packages = sorted({*packages, *table.PACKAGES})
+    packages = sorted({*packages, *table.PACKAGES} - NOT_PUBLIC)
     found, described = {}, set()
-    for package in ["", *packages, *MODULES]:
+    for package in ["", *packages]:
         for name in getattr(importlib.import_module(f"lightning_dopt.{package}".rstrip(".")), "__all__", ()):
             if any(row.name == name and package in row.modules for row in table.NAMES):
                 continue
