@@ -29,6 +29,7 @@ def install() -> None:
         _for_family(resolve(path), functools.partial(_adapt_override, name=name, now=now, then=then))
     _accept_share(resolve("schedules:ByBytes"))
     _accept_simulation(resolve("asynchronous:Dadao"))
+    resolve("plan:Sync").shaping = _shaping
     options.install()
 
 
@@ -178,6 +179,12 @@ def _adapt_override(cls: type, name: str, now: tuple[str, ...], then: tuple[str,
 
 
 # ---------------------------------------------------------------------- two calls under one name
+
+
+def _shaping(sync: Any, outer: Any, inner: str) -> Any:
+    """Deprecated; use ``Sync.shape``."""
+    deprecated("Sync.shaping(outer, inner)", "Sync.shape(changes, sender, outer)")
+    return resolve("_earlier.removed.functions:shaping_of")(sync, outer, inner)
 
 
 def _accept_share(cls: Any) -> None:

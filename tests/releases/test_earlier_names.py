@@ -222,6 +222,14 @@ def test_removed_functions():
     assert shapes_of(torch.nn.BatchNorm1d(3)) == ({"weight": (3,), "bias": (3,)}, 6)
 
 
+def test_a_sync_still_tells_its_shaping():
+    rule = dopt.outer.ScaledNesterov()
+    optimizer = rule.build([torch.zeros(2)])
+    sync = dopt.Sync(dopt.Every(16), outer=rule, isotropic=True)
+    with pytest.warns(DeprecationWarning, match="use Sync.shape"):
+        assert sync.shaping(optimizer, "adam") == rule.shaping(optimizer, "adam", 16, False)
+
+
 # ---------------------------------------------------------------------- moved packages
 
 

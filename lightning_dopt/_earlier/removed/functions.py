@@ -6,7 +6,12 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.compress import Sign
+from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.outer.inner import Inner
+from lightning_dopt.outer.shaping import Shaping
+from lightning_dopt.plan import Sync
 
 
 def kmeans_routes(features: Tensor, routes: int, seed: int = 0, iterations: int = 25) -> Tensor:
@@ -56,3 +61,14 @@ def shapes_of(model: nn.Module) -> tuple[dict[str, tuple[int, ...]], int]:
     shapes = {name: tuple(p.shape) for name, p in model.named_parameters() if p.requires_grad}
     saved = model.state_dict().keys()  # the strategy averages no others
     return shapes, sum(b.numel() for name, b in model.named_buffers() if name in saved and b.is_floating_point())
+
+
+def shaping_of(sync: Sync, outer: torch.optim.Optimizer | None, inner: Inner) -> Shaping:
+    """The method ``Sync.shaping``: the answer of :meth:`Outer.shaping` for the next message of a sync."""
+    shaping = Shaping()
+    if sync.outer is not None and outer is not None and sync.signal == "delta":
+        signs = isinstance(as_compressor(sync.codec)[0], Sign)
+        shaping = sync.outer.shaping(outer, inner, sync.when.period or 1, signs)
+    if sync.isotropic:
+        return shaping
+    return shaping._replace(levelled=0.0)
