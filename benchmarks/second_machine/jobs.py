@@ -7,7 +7,7 @@ import functools
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy
@@ -43,6 +43,7 @@ class Job:
         bf16: Whether steps run under autocast.
         pretrains: Whether the learning rate has the schedule of ``llm/pretrain``.
         in_order: Whether each rank has its own stretch of the samples, in the order of the data.
+        weight_decay: That of AdamW, for matrices and tables.
     """
 
     title: str
@@ -58,6 +59,7 @@ class Job:
     bf16: bool = False
     pretrains: bool = False
     in_order: bool = False
+    weight_decay: float = 0.1
 
     def indices(self, rank: int, ranks: int, seed: int) -> Tensor:
         """Return the samples of a rank, shape (steps, batch_size). Ranks have disjoint shares, and repeat them if they must."""
@@ -112,7 +114,7 @@ class Job:
         if self.optimizer == "muon":
             return torch.optim.Muon([p for p in weights if p.dim() == 2], rate, adjust_lr_fn="match_rms_adamw")
         groups = [
-            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": 0.1},
+            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
             {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
         ]
         return torch.optim.AdamW(groups, rate, betas=(0.9, 0.95), fused=True)
@@ -282,3 +284,4 @@ JOBS = {
         "word vectors, Shakespeare", other_models.word_vectors, _contexts, 128, 600, 4e-2, seeds=3, unseen=True
     ),
 }
+JOBS["light_decay"] = replace(JOBS["ratings"], title="the recommender with a weight decay of 0.01", weight_decay=0.01)
