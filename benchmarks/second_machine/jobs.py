@@ -44,6 +44,7 @@ class Job:
         pretrains: Whether the learning rate has the schedule of ``llm/pretrain``.
         in_order: Whether each rank has its own stretch of the samples, in the order of the data.
         weight_decay: That of AdamW, for matrices and tables.
+        beta2: The decay of its second moment.
     """
 
     title: str
@@ -60,6 +61,7 @@ class Job:
     pretrains: bool = False
     in_order: bool = False
     weight_decay: float = 0.1
+    beta2: float = 0.95
 
     def indices(self, rank: int, ranks: int, seed: int) -> Tensor:
         """Return the samples of a rank, shape (steps, batch_size). Ranks have disjoint shares, and repeat them if they must."""
@@ -117,7 +119,7 @@ class Job:
             {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
             {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
         ]
-        return torch.optim.AdamW(groups, rate, betas=(0.9, 0.95), fused=True)
+        return torch.optim.AdamW(groups, rate, betas=(0.9, self.beta2), fused=True)
 
 
 def _file(name: str) -> Path:
@@ -285,3 +287,4 @@ JOBS = {
     ),
 }
 JOBS["light_decay"] = replace(JOBS["ratings"], title="the recommender with a weight decay of 0.01", weight_decay=0.01)
+JOBS["long_memory"] = replace(JOBS["words"], title="the word vectors with a beta2 of 0.999", beta2=0.999, unseen=False)
