@@ -9,7 +9,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_dopt.checkpoints._private_loops import has_stages
+from lightning_dopt.checkpoints.resume import has_stages
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
 from lightning_dopt.processes.stop_signal import TERMINATED

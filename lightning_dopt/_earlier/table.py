@@ -143,7 +143,7 @@ NAMES = [
     Name("Note", ("strategies.pipeline.runtime.links",), "pipeline.links:MessageInfo"),
     Name("ExactResume", ("strategies.resume",), "checkpoints.resume:ExactResume"),
     Name("SECRET", ("strategies.resume",), "checkpoints.resume:SECRET"),
-    Name("has_stages", ("strategies.resume",), "checkpoints._private_loops:has_stages"),
+    Name("has_stages", ("strategies.resume",), "checkpoints.resume:has_stages"),
     Name("share_start", ("strategies.replica.start",), "strategies.base.start:share_start"),
     Name("make_engine", ("strategies.replica.start",), "strategies.base.driver:make_engine"),
     Name("Context", ("local", "local.base"), "_earlier.removed.corrections:Context", "corrections.Context"),

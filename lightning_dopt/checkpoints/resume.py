@@ -9,6 +9,7 @@ import torch
 
 from lightning_dopt._utils.tensors import local
 from lightning_dopt.checkpoints import _private_loops as loops
+from lightning_dopt.checkpoints._private_loops import has_stages as has_stages
 from lightning_dopt.checkpoints.resumable_loader import (
     LoaderPass,
     ResumableLoader,
@@ -315,13 +316,13 @@ def _correct_counters(saved: dict[str, Any], state: dict[str, Any]) -> None:
 
 def _correct_loops(trainer: Trainer, state: dict[str, Any]) -> None:
     """Let the loops continue where the checkpoint was taken, in cases where Lightning's own counters do not."""
-    has_stages = loops.has_stages(trainer)
+    is_staged = has_stages(trainer)
     if state["epoch"] is None:
         return
-    begins_next = _coming_epoch(trainer) > state["epoch"] or not (has_stages or loops.validation_unfinished(trainer))
+    begins_next = _coming_epoch(trainer) > state["epoch"] or not (is_staged or loops.validation_unfinished(trainer))
     if state["ended"] and begins_next:
         _start_at_epoch(trainer, state["epoch"] + 1)
-    elif not has_stages:
+    elif not is_staged:
         loops.forget_restart_of_epochs(trainer)
         trainer.fit_loop.epoch_progress.total.reset_on_restart()
         batches: Any = trainer.fit_loop.epoch_loop.batch_progress

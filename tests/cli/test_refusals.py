@@ -43,8 +43,13 @@ def refusal_of(line: str, capfd: pytest.CaptureFixture[str]) -> str:
     return err.splitlines()[-1]
 
 
-@pytest.mark.parametrize("kind", [ValueError, OSError])
-@pytest.mark.parametrize("folder", PLACES)
+def test_an_os_error_in_a_save_is_taken_for_one_of_the_disk(capfd):
+    function, option = PLACES["checkpoints"]
+    with mock.patch(function, side_effect=OSError("the mount is gone")):
+        assert "the mount is gone" in refusal_of(f"{FIT} {option}", capfd)
+
+
+@pytest.mark.parametrize(("folder", "kind"), [("checkpoints", ValueError), ("sites", ValueError), ("sites", OSError)])
 def test_a_bug_in_a_fit_keeps_its_traceback(folder, kind):
     function, option = PLACES[folder]
     with mock.patch(function, side_effect=kind("a bug")), pytest.raises(kind, match="a bug") as caught:

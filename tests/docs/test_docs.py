@@ -24,6 +24,7 @@ from lightning_dopt.strategies.bilevel import runtime as bilevel
 from lightning_dopt.strategies.pipeline import runtime as pipeline
 from lightning_dopt.strategies.sharded import runtime as sharded
 from lightning_dopt.strategies.zeroth_order import runtime as zeroth_order
+from tests.releases.names import NOT_PUBLIC
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -231,9 +232,9 @@ def test_every_public_package_is_in_the_reference() -> None:
         for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)
     }
     packages = [f"lightning_dopt.{path.parent.name}" for path in ROOT.glob("lightning_dopt/[a-z]*/__init__.py")]
-    packages += [f"lightning_dopt.{present}" for present in table.PACKAGES.values()]
+    packages += [f"lightning_dopt.{present}" for short, present in table.PACKAGES.items() if short not in NOT_PUBLIC]
     public = {name for name in packages if getattr(importlib.import_module(name), "__all__", None)}
-    assert public - shown == {"lightning_dopt.cli"}
+    assert public - shown == {"lightning_dopt.cli", "lightning_dopt.lightning"}
 
 
 def test_the_reference_has_the_help_of_every_command() -> None:

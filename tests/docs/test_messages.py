@@ -16,7 +16,9 @@ def strings_of_the_package():
 
 
 def test_troubleshooting_quotes_messages_that_exist():
-    known = "\n".join(strings_of_the_package())
+    sources = "\n".join(path.read_text() for path in (ROOT / "lightning_dopt").rglob("*.py"))
+    ranges = [f"dopt::{name}" for name in re.findall(r'\bphase\("(\w+)"\)', sources)]
+    known = "\n".join([*strings_of_the_package(), *ranges])
     page = (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
     first_cells = re.findall(r"^\| (.+?) \|", page, re.MULTILINE)
     quotes = re.findall(r"`(.+?)`", "\n".join(first_cells))

@@ -14,8 +14,8 @@ from lightning_dopt._earlier import table
 FILE = Path(__file__).with_name("public_names.json")
 DOCS = Path(__file__).parents[2] / "docs"
 KEYWORD_ONLY = "*"
-NOT_PUBLIC = {"lightning", "limits", "pace", "simulate", "slots"}
-"""Lightning's own names, and moved modules that never had an ``__all__``."""
+NOT_PUBLIC = {"lightning", "limits", "slots"}
+"""Lightning's own names, and two moved modules of which the manual names only parts."""
 
 
 def resolve(name):

@@ -1,6 +1,6 @@
 """TRL's ``SFTTrainer`` with LoRA on distilgpt2: one machine, its own DDP, and ``attach_trainer`` behind a slow link.
 
-``python -m benchmarks.strategies.loops.other_loops [RUN ...]`` takes about two minutes for each run on two cores, and merges the
+``python -m benchmarks.loops.other_loops [RUN ...]`` takes about two minutes for each run on two cores, and merges the
 results into ``docs/_data/results/other_loops.json``. The table has times if ``alone`` and ``slow_link`` were last run together.
 ``DOPT_BENCHMARK_DATA`` names the folder with ``tinyshakespeare/input.txt``.
 """
@@ -112,7 +112,7 @@ def _on_nodes(name: str, folder: Path) -> Result:
     start = ranks.behind_links(2, *((0.0, 0.0) if name == "ddp" else (MBIT, MS)), more=["--disks", str(disks)])
     offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
     environment = os.environ | offline | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(tables.DOCS.parent)}
-    command = [sys.executable, "-m", "benchmarks.strategies.loops.other_loops", name, f"--out={out}"]
+    command = [sys.executable, "-m", "benchmarks.loops.other_loops", name, f"--out={out}"]
     subprocess.run([*start, *command], env=environment, check=True)
     found: Result = torch.load(out)
     return found
@@ -152,7 +152,7 @@ def table(runs: dict[str, Result], hardware: str | None) -> dict[str, Any]:
     return {
         "columns": [*columns, *(["ms a step (against one machine)"] if hardware else [])],
         "rows": rows,
-        "command": "python -m benchmarks.strategies.loops.other_loops",
+        "command": "python -m benchmarks.loops.other_loops",
         "hardware": hardware or "CPU",
         "spread": spread,
     }
