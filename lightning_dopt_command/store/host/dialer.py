@@ -130,6 +130,10 @@ class Dialer:
         """Open the feed."""
         return await self._session.ws_connect(f"{self._base}/feed", params=query, headers=headers, proxy=self._proxy)
 
+    async def websocket(self, path: str, query: dict[str, str]) -> aiohttp.ClientWebSocketResponse[bool]:
+        """Open any other WebSocket."""
+        return await self._session.ws_connect(self._base + path, params=query, proxy=self._proxy)
+
     def abort(self) -> None:
         """Drop all connections at once. An orderly end would wait for a host that may be gone."""
         for transport, raw in self._connector.checked.items():

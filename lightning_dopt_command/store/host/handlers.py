@@ -8,7 +8,7 @@ import hmac
 import json
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
@@ -23,6 +23,9 @@ from lightning_dopt_command.store.host.uploads import Upload, Uploads
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _CONFLICTS = (errno.EEXIST, errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY)
 
+Routes = Mapping[tuple[str, str], Callable[[web.BaseRequest, Connection], Awaitable[web.StreamResponse]]]
+"""The answer to each method and path."""
+
 
 class RequestError(Exception):
     """A request that the host answers with an error status and a line."""
@@ -35,7 +38,9 @@ class RequestError(Exception):
 class Handlers:
     """Checks the credential of each request, and then answers it. ``name`` is that of the hosting machine."""
 
-    def __init__(self, listener: Listener, objects: Objects, name: str = "") -> None:
+    def __init__(self, listener: Listener, objects: Objects, name: str = "", routes: Routes | None = None) -> None:
+        self.transferred_at = 0.0
+        """When a block of a large object has last come or gone."""
         self._name = name
         self._own_client: str | None = None
         self._served = 0
@@ -46,7 +51,8 @@ class Handlers:
         self.feeds = Feeds(objects.journal)
         self._running: dict[Connection, tuple[str, str]] = {}
         """The client and the number of each request that is being answered."""
-        self._routes = {
+        self._routes: Routes = {
+            **(routes or {}),
             ("GET", "/feed"): self._feed,
             ("GET", "/object"): self._object,
             ("GET", "/upload"): self._upload,
@@ -143,6 +149,8 @@ class Handlers:
                         break
                     await connection.wait(response.write(block))
                     left -= len(block)
+                    if opened.length > wire.SMALL:
+                        self.transferred_at = time.monotonic()
                     if not connection.is_own:
                         self._served += len(block)
             except OSError:
@@ -174,6 +182,7 @@ class Handlers:
             async for block in blocks:
                 await upload.add(start, block)
                 start += len(block)
+                self.transferred_at = time.monotonic()
         except OSError:
             async for _ in blocks:  # a client that is still sending would see a reset instead of the reason
                 pass

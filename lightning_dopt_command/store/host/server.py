@@ -20,7 +20,7 @@ from aiohttp.http import HttpProcessingError
 
 from lightning_dopt_command.errors import as_refusal
 from lightning_dopt_command.store.host import wire
-from lightning_dopt_command.store.host.handlers import Handlers
+from lightning_dopt_command.store.host.handlers import Handlers, Routes
 from lightning_dopt_command.store.host.identity import HostIdentity
 from lightning_dopt_command.store.host.invitation import Invitation, split_address
 from lightning_dopt_command.store.host.listener import IDLE_SECONDS, Listener, listen
@@ -53,6 +53,7 @@ class Host:
         bind: The address to listen on; empty for all.
         congestion: The congestion control to ask for. If the system refuses it, its default stays.
         name: The name under which this machine trains. That client is told how many bytes the host has sent to the others.
+        routes: Further requests that the host answers, in its own thread.
     """
 
     def __init__(
@@ -63,7 +64,9 @@ class Host:
         *,
         congestion: str = wire.BBR,
         name: str = "",
+        routes: Routes | None = None,
     ) -> None:
+        self._routes = routes
         self.folder = Path(folder).expanduser().absolute()
         self.port = port
         self._name = name
@@ -121,6 +124,11 @@ class Host:
             return {}
         return {name: time.monotonic() - heard for name, heard in list(self._handlers.feeds.heard.values())}
 
+    def seconds_since_transfer(self) -> float:
+        """Return the time for which no large object has been uploaded or downloaded."""
+        assert self._handlers is not None
+        return time.monotonic() - self._handlers.transferred_at
+
     def _run(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
         try:
             asyncio.run(self._serve(port, identity, ready))
@@ -132,7 +140,7 @@ class Host:
     async def _serve(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
         objects = Objects(self.folder)
         listener = Listener(port, identity.context, identity.secret, self._congestion)
-        self._handlers = handlers = Handlers(listener, objects, self._name)
+        self._handlers = handlers = Handlers(listener, objects, self._name, self._routes)
         server = web.Server(
             handlers.answer,
             logger=_log,
