@@ -34,7 +34,8 @@ train on any machines, through one encrypted port or a bucket
   dopt watch RUN                               a live page of all machines; RUN is a --dir, the invitation, the URL or runs/NAME
   dopt status RUN [--json]                     the same as text
   dopt stop RUN                                end it after the next round
-  dopt export RUN FOLDER                       its model
+  dopt export RUN FOLDER [--step N]            its model, or an earlier one
+  dopt rewind DIR --step N                     on the host: take the run back to an earlier model
 
 look before you train
   dopt data -c RECIPE --data.path PATH         what it would train on: splits, columns or classes, examples
@@ -84,7 +85,7 @@ def answer(words: Sequence[str]) -> str | None:
         if runs:
             return None
         return recipes.answer(words[1:])
-    if command in ("status", "stop"):
+    if command in ("status", "stop", "rewind"):
         from lightning_dopt_command.overview import commands
 
         return commands.answer(command, words[1:])

@@ -19,6 +19,7 @@ COMMANDS = (
     "status",
     "watch",
     "stop",
+    "rewind",
     "host",
     "join",
 )

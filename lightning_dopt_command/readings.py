@@ -20,6 +20,11 @@ EVERY = 5.0
 KEPT = 200
 """Readings that are kept of one process."""
 TRAINING, ALONE, FINISHED, STOPPED = "training", "cut off", "finished", "stopped"
+HUNG = "hung"
+HUNG_AFTER, HUNG_AFTER_LONG_TASK = 60.0, 3600.0
+"""Fewest seconds without a step after which a machine counts as hung; the second holds during a validation, for example."""
+_LONGER = 4
+"""A machine is hung only once its pause is this many times its longest so far."""
 _NEWEST = 12
 """Readings that are never dropped, since the present speed follows from them."""
 _MISSED = 4
@@ -63,6 +68,10 @@ class Reading:
     sync_every: int | None = None
     bits: int | None = None
     val_accuracy: float | None = None
+    steps: int = 0
+    """The steps that this process has taken itself."""
+    idle: float = 0.0
+    """Seconds since it has last taken a step, or waited for a round."""
 
     def is_overdue(self, now: float) -> bool:
         """Return whether a further reading should have come by now."""
@@ -112,6 +121,27 @@ def _fits(value: Any, annotation: str) -> bool:
     if annotation.startswith("int"):
         return type(value) is int and 0 <= value < 1e30
     return type(value) in (int, float) and abs(value) < 1e100
+
+
+class Idleness:
+    """Tells a hung machine from a slow one, by looking at its steps from time to time."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self.is_hung = False
+        self._steps = 0
+        self._longest = 0.0
+
+    def observe(self, passed: float, steps: int, waits: bool, has_long_task: bool) -> None:
+        """Take the state of a machine after some seconds have ``passed``. It is not idle while it ``waits`` for a round."""
+        if waits or steps != self._steps:
+            self._longest = max(self._longest, self.seconds)
+            self.seconds = 0.0
+        else:
+            self.seconds += passed
+        self._steps = steps
+        least = HUNG_AFTER_LONG_TASK if has_long_task else HUNG_AFTER
+        self.is_hung = self.seconds >= max(least, _LONGER * self._longest)
 
 
 class LossSum:

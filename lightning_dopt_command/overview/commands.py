@@ -1,4 +1,4 @@
-"""``dopt status`` and ``dopt stop``."""
+"""``dopt status``, ``dopt stop`` and ``dopt rewind``."""
 
 from __future__ import annotations
 
@@ -12,9 +12,13 @@ from typing import NoReturn
 from lightning_dopt_command.errors import BadInputError, RefusalError, as_refusal, is_for_user
 from lightning_dopt_command.overview import sources
 from lightning_dopt_command.overview.terminal import as_text
-from lightning_dopt_command.store import credentials, log, places, series, status, stopping
+from lightning_dopt_command.store import credentials, kept, log, places, series, status, stopping
 
-_ABOUT = {"status": "Show a run and its machines.", "stop": "End a run after its next round."}
+_ABOUT = {
+    "status": "Show a run and its machines.",
+    "stop": "End a run after its next round.",
+    "rewind": "Take a hosted run back to an earlier model, whether it is training or not.",
+}
 
 
 class _RefusingParser(argparse.ArgumentParser):
@@ -23,7 +27,7 @@ class _RefusingParser(argparse.ArgumentParser):
 
 
 def answer(name: str, words: Sequence[str]) -> str:
-    """Return the output of one of the two commands.
+    """Return the output of one of the commands.
 
     Raises:
         BadInputError: there is no such run, or its store cannot be reached.
@@ -38,13 +42,17 @@ def answer(name: str, words: Sequence[str]) -> str:
 
 
 def command(name: str, words: Sequence[str]) -> str:
-    """Run ``dopt status`` or ``dopt stop``.
+    """Run the command with a name.
 
     Raises:
         ValueError: bad input.
         OSError: the store cannot be reached.
     """
     given = _parser(name).parse_args(words)
+    if name == "rewind":
+        from lightning_dopt_command.store.host.rewind import rewind  # its locks do not exist on Windows
+
+        return asyncio.run(rewind(given.dir, given.step, given.run))
     try:
         if name == "status":
             return asyncio.run(_status(given))
@@ -57,6 +65,11 @@ def command(name: str, words: Sequence[str]) -> str:
 
 def _parser(name: str) -> _RefusingParser:
     parser = _RefusingParser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
+    parser.add_argument("--run", type=int, metavar="N", help=series.HELP)
+    if name == "rewind":
+        parser.add_argument("dir", metavar="DIR", help="the --dir of `dopt host`")
+        parser.add_argument("--step", type=int, required=True, metavar="N", help=kept.STEP_HELP)
+        return parser
     if name == "status":
         parser.add_argument("url", metavar="RUN", help=sources.RUN_HELP)
         parser.add_argument("--rounds", type=int, default=200, help="how many of the last rounds to count (200)")
@@ -66,7 +79,6 @@ def _parser(name: str) -> _RefusingParser:
     else:
         parser.add_argument("url", metavar="RUN", help=status.RUN_HELP)
         parser.add_argument("--undo", action="store_true", help="let a stopped run continue when its machines start")
-    parser.add_argument("--run", type=int, metavar="N", help=series.HELP)
     parser.add_argument("--store_options", help=credentials.OPTIONS_HELP)
     return parser
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from lightning_dopt_command import units
 from lightning_dopt_command.overview.speed import Work, compare, window_start
-from lightning_dopt_command.readings import ALONE, FINISHED, STOPPED, TRAINING, Reading
+from lightning_dopt_command.readings import ALONE, FINISHED, HUNG, STOPPED, TRAINING, Reading
 
 SILENT, UNKNOWN = "silent", "unknown"
 _EVENTS = {ALONE: "was cut off", TRAINING: "was connected again", FINISHED: "finished", STOPPED: "stopped"}
@@ -107,15 +108,19 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         seconds_left = _seconds_left(leading)
         work = {machine: Work.recent(each[-1]) for machine, each in starts.items()}
         presence = {machine: float(state == TRAINING) for machine, state in states.items()}
+        # A machine that has finished holds nothing back.
+        compared = {machine: each for machine, each in work.items() if states[machine] != FINISHED}
     else:
-        leading = starts[ordered[-1].machine][-1]
+        # A hung machine keeps reporting the step at which the run has left it.
+        newest = max(reversed(ordered), key=lambda reading: (states[reading.machine] != HUNG, reading.time))
+        leading = starts[newest.machine][-1]
         seconds_left = None
-        work = whole
+        work = compared = whole
         seconds = _training_seconds(start[-1] for each in starts.values() for start in each)
         presence = {machine: min(1.0, each.seconds / (seconds or 1.0)) for machine, each in whole.items()}
         if in_lockstep:
             presence = dict.fromkeys(whole, 1.0)
-    speedup, held_back_by = compare(work, presence, in_lockstep)
+    speedup, held_back_by = compare(compared, presence, in_lockstep)
 
     counted = {machine: each.samples - each.dropped for machine, each in whole.items()}
     total = sum(counted.values())
@@ -142,6 +147,7 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         held_back_by=held_back_by,
         machines=machines,
         events=sorted(events, key=lambda event: event.seconds),
+        notes=[_hung(starts[machine][-1][-1]) for machine, state in states.items() if state == HUNG],
         val_accuracy=max(reversed(ordered), key=lambda reading: reading.val_step).val_accuracy,
     )
 
@@ -154,6 +160,13 @@ def _by_machine(readings: Iterable[Reading]) -> dict[str, list[list[Reading]]]:
     for start in sorted(starts.values(), key=lambda start: start[0].time):
         found.setdefault(start[0].machine, []).append(start)
     return found
+
+
+def _hung(last: Reading) -> str:
+    return (
+        f"{last.machine} seems hung: it has taken no step for {units.as_clock(last.idle)}, since step {last.step:,}. "
+        "Check its device and its data loader."
+    )
 
 
 def _state(last: Reading, now: float) -> str:
@@ -170,7 +183,7 @@ def _machine(starts: Starts, work: Work, share: float | None, began: float, now:
         state=_state(last, now),
         device=last.device,
         step=last.step,
-        samples_per_second=work.rate,
+        samples_per_second=0.0 if last.state == HUNG else work.rate,
         share=share,
         mbit=last.mbit,
         round_trip_seconds=last.round_trip,
@@ -210,7 +223,9 @@ def _events(starts: Starts, began: float, now: float) -> Iterator[Event]:
     for start in starts:
         yield event(start[0], "joined" if start is starts[0] else "returned")
         for before, reading in pairwise([Reading("", ""), *start]):
-            if reading.state != before.state:
+            if (before.state, reading.state) == (HUNG, TRAINING):
+                yield event(reading, "took steps again")
+            elif reading.state != before.state:
                 yield event(reading, _EVENTS.get(reading.state, reading.state))
         # A process that a later one has replaced will never report again.
         until = now if start is starts[-1] else math.inf

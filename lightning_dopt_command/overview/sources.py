@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -19,6 +20,8 @@ from lightning_dopt_command.store import client, log, places, series, status
 RUN_HELP = f"a folder with logs of `dopt fit`, such as runs/llm_finetune; {status.RUN_HELP}"
 _KEY = re.compile(r"[\w-]+/\d+")
 """Other names are those of half-written files."""
+_LEAST_ROOM = 1 << 20
+"""Bytes below which a disk counts as full."""
 _DEPTH = 4
 """Levels of folders in which logs are looked for."""
 
@@ -124,9 +127,17 @@ class Stored:
         overview = overview_of(self.name, found, now)
         if not found:
             overview = await _with_step_of_records(overview, reader)
+        if self._is_disk_full(reader):
+            overview.notes.append("The host's disk is full. Machines train alone, and cannot report until it has room.")
         if runs > 1:
             overview.notes.append(f"This is run {series.number_of(reader.store)} of {runs}.")
         return _noting(len(self._readings) - len(found), overview)
+
+    def _is_disk_full(self, reader: client.Client) -> bool:
+        objects = Path(self.name, places.OBJECTS).expanduser()
+        if os.path.isdir(objects):
+            return shutil.disk_usage(objects).free < _LEAST_ROOM
+        return reader.store.is_full()
 
     async def records(self, rounds: int) -> status.Summary | None:
         """Return what the records of the last rounds say, if :meth:`read` has reached the run."""

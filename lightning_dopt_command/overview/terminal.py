@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -44,8 +43,10 @@ def as_text(run: Overview, records: Summary | None = None) -> str:
         )
         if records.snapshot is not None:
             figures["snapshot"] = f"step {records.snapshot:,}"
+        if records.earlier:
+            figures["earlier models"] = "steps " + ", ".join(map(str, records.earlier))
         for counts in records.machines:
-            rows[counts.name] = _cells(counts) | rows.get(counts.name, {})
+            rows[counts.name] = _cells(counts, records.now) | rows.get(counts.name, {})
         notes = records.notes
     blocks = [
         [run.name, wording.progress(run), wording.verdict(run), *run.notes],
@@ -73,13 +74,13 @@ def _updated(run: Overview, records: Summary) -> Overview:
     return run
 
 
-def _cells(counts: MachineCounts) -> dict[str, str]:
+def _cells(counts: MachineCounts, now: float) -> dict[str, str]:
     found = {"samples": f"{counts.total_samples:,}"}
     if messages := counts.counted + counts.missed:
         found["late"] = f"{counts.late / messages:.0%}"
         found["missed"] = f"{counts.missed / messages:.0%}"
     if counts.last is not None:
-        found["last heard"] = f"{units.as_clock(max(0.0, time.time() - counts.seen))} ago"
+        found["last heard"] = f"{units.as_clock(max(0.0, now - counts.seen))} ago"
         if counts.last.loss is not None:
             found["loss"] = f"{counts.last.loss:.4g}"
     return found

@@ -4,9 +4,10 @@
 
 ==============  ====================================================================================
 backends        ``stores`` (buckets and folders), ``credentials``, ``host/`` (the port of ``dopt host``)
-access          ``places`` (from what a user types), ``client`` (retries and seals)
+access          ``places`` (from what a user types), ``client`` (retries and seals), ``failures``
 the log         ``log`` (keys, offers and records), ``calendar`` (epochs and the end)
-several fits    ``series`` (their runs), ``progress`` (what the launcher knows of its command)
+the past        ``kept`` (earlier models), ``packs`` (old records)
+several fits    ``series`` (their runs), ``progress`` and ``latest`` (what the launcher knows of its command)
 commands        ``status``, ``stopping``
 ==============  ====================================================================================
 """

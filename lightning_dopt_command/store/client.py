@@ -16,7 +16,8 @@ from typing import TypeVar
 from typing_extensions import override
 
 from lightning_dopt_command.errors import Refusal, as_refusal
-from lightning_dopt_command.store.stores import EXTRA, NoCreateError, RefusedError, Store
+from lightning_dopt_command.store.failures import Interruptions, Streak
+from lightning_dopt_command.store.stores import EXTRA, NoCreateError, RefusedError, RewoundError, Store
 
 T = TypeVar("T")
 
@@ -26,6 +27,8 @@ DELETE_SECONDS = 10.0
 """Time for which a running site repeats a deletion. It can train without."""
 CUT_OFF_FROM_HOST, CUT_OFF_FROM_BUCKET = 4.0, 15.0
 """Seconds of silence. A host sends signs of life, while a bucket only answers, and sometimes slowly."""
+QUIET = 1.5
+"""Seconds of a host's silence that the pauses between its signs of life explain."""
 _LARGE = 1 << 18  # bytes above which a thread hashes or encrypts an object, so that the event loop stays free
 _CHECKSUM_LINE = 79  # bytes
 _NONCE = 12  # bytes; the cipher's standard size
@@ -202,18 +205,29 @@ class Client:
         self._warned = -math.inf
         self._requests = Busy()
         self._answered = -math.inf
+        self._streaks: set[Streak] = set()
+        self._interruptions = Interruptions()
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the store has been silent for longer than a working link explains."""
+        """Whether the store has been silent or failing for longer than a working link explains."""
         if self.store.pushes:
             return self.silence() >= CUT_OFF_FROM_HOST
         return self.silence() >= CUT_OFF_FROM_BUCKET
 
     def silence(self) -> float:
-        """Return the seconds for which the store has answered none of this site's requests."""
+        """Return the seconds for which the store has not answered, or has answered a request only with errors."""
+        return max([self._unanswered(), *(streak.seconds for streak in self._streaks)])
+
+    def interruption(self) -> float:
+        """Return the seconds for which the link to a host keeps failing; 0 unless that happens frequently."""
+        return self._interruptions.expected(now())
+
+    def _unanswered(self) -> float:
         known = self.store.silence()
         if known is not None:
+            if known > QUIET:
+                self._interruptions.add(now() - known, now())
             return known
         if not self._requests.running:
             return 0.0
@@ -249,8 +263,7 @@ class Client:
 
     async def incomplete(self, folder: str, written: Mapping[str, int]) -> list[str]:
         """Return the keys below a folder that the store lacks, or has with another length than they were ``written`` with."""
-        self.traffic.writes += 1
-        listed = await self._retried(folder, partial(self.store.lengths, folder))
+        listed = await self.lengths(folder)
         found = []
         for key, length in written.items():
             if key not in listed:  # listings may lag
@@ -346,11 +359,19 @@ class Client:
         read = self.read_expected if expected else self.read
         return await self._retried(key, partial(read, key), only=DamagedError)
 
-    async def names(self, folder: str) -> list[str]:
-        """List the keys below a folder, sorted and relative to it."""
+    async def names(self, folder: str, after: str = "") -> list[str]:
+        """List the keys below a folder, sorted and relative to it; with ``after``, only those after that name."""
         self.traffic.writes += 1
-        keys = await self._retried(folder, partial(self.store.keys, folder))
+        request = partial(self.store.keys, folder)
+        if after:
+            request = partial(self.store.keys_after, folder, f"{folder}/{after}")
+        keys = await self._retried(folder, request)
         return sorted(key[len(folder) + 1 :] for key in keys)
+
+    async def lengths(self, folder: str) -> dict[str, int]:
+        """Return the lengths of the objects below a folder, by key."""
+        self.traffic.writes += 1
+        return await self._retried(folder, partial(self.store.lengths, folder))
 
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete objects. Once the store is established, a failure is only a warning."""
@@ -388,6 +409,7 @@ class Client:
         limit = min(limit, self.timeout)
         pause = 0.05
         failing: Stopwatch | None = None
+        streak = Streak()
         try:
             while True:
                 try:
@@ -395,8 +417,10 @@ class Client:
                 except only as error:
                     # Before the store has ever worked, a refusal means a wrong address or wrong keys.
                     is_misconfigured = isinstance(error, RefusedError) and self.store.witness is None
-                    if is_misconfigured or isinstance(error, NoCreateError):
+                    if is_misconfigured or isinstance(error, NoCreateError | RewoundError):
                         raise
+                    if only is OSError and not may_fail:
+                        self._note_failure(streak)
                     if failing is None:
                         failing = Stopwatch(tick=min(max(limit / 8, 0.01), 1.0))
                     waited = failing.seconds
@@ -412,8 +436,20 @@ class Client:
                 await asyncio.sleep(pause * (0.5 + self.jitter.random()))
                 pause = min(2 * pause, longest_pause)
         finally:
+            self._streaks.discard(streak)
             if failing is not None:
                 failing.stop()
+
+    def _note_failure(self, streak: Streak) -> None:
+        """Tell a store that answers with errors, as with a full disk, from a link that is down."""
+        silence = self.store.silence()
+        if silence is not None:
+            self._interruptions.add(now() - silence, now())
+        if silence is not None and silence > QUIET:
+            streak.count = 0
+        elif self.store.pushes or not self.gives_up:
+            streak.add(now())
+            self._streaks.add(streak)
 
     def _warn_now_and_then(self, line: str) -> None:
         if now() - self._warned > 60.0:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import glob
 import json
 import os
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.host import pasted
 from lightning_dopt_command.store.host.invitation import PREFIX, Invitation
@@ -55,21 +56,23 @@ class MachineFile:
 
     @classmethod
     def read(cls, folder: Path) -> MachineFile | None:
-        """Return the machine that has used a folder; ``None`` if none has.
-
-        Raises:
-            ValueError: its file is damaged.
-        """
+        """Return the machine that has used a folder; ``None`` if none has, or if its file is damaged."""
         try:
             return cls(**json.loads((folder / MACHINE).read_bytes()))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (ValueError, TypeError):
-            raise RefusalError(f"{folder / MACHINE} is damaged; delete it") from None
+            _say_damaged(folder.absolute() / MACHINE)
+            return None
 
     def to_text(self) -> str:
         """Return the content of its file, which only the owner may read."""
         return json.dumps(asdict(self)) + "\n"
+
+
+@cache
+def _say_damaged(file: Path) -> None:
+    print(f"passing over {file}, which is damaged; the next `dopt host` or `dopt join` replaces it", file=sys.stderr)
 
 
 def without_invitation(text: str) -> str:
@@ -101,7 +104,8 @@ def locate(text: str) -> RunPlace:
         return RunPlace(text)
     machine = MachineFile.read(folder)
     if machine is None:
-        return RunPlace(text)
+        is_of_host = (folder / MACHINE).exists() and (folder / OBJECTS).is_dir()
+        return RunPlace(str(folder / OBJECTS) if is_of_host else text)
     if machine.hosts:
         return RunPlace(str(folder / OBJECTS))
     if machine.store.startswith(PREFIX):

@@ -43,7 +43,7 @@ class CommandProgress:
         """Return the state in a machine's folder; ``None`` before the first fit."""
         try:
             return cls(**json.loads((folder / FILE).read_bytes()))
-        except FileNotFoundError:
+        except (FileNotFoundError, ValueError, TypeError):  # a power cut has ended that command
             return None
 
     def write(self, folder: Path) -> None:

@@ -8,6 +8,7 @@ from typing_extensions import override
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.client import Client
+from lightning_dopt_command.store.kept import BUDGET
 from lightning_dopt_command.store.log import FOUNDER, MACHINES, RUN
 from lightning_dopt_command.store.stores import Store
 
@@ -90,7 +91,7 @@ class LaterRun(Store):
         self.whole.witness = None if key is None else self._key(key)
 
     def _key(self, key: str) -> str:
-        if key in (FOUNDER, MACHINES):
+        if key in (FOUNDER, MACHINES, BUDGET):
             return key
         return (self._prefix + key).rstrip("/")
 
@@ -109,6 +110,15 @@ class LaterRun(Store):
     @override
     async def keys(self, folder: str) -> list[str]:
         return [key.removeprefix(self._prefix) for key in await self.whole.keys(self._key(folder))]
+
+    @override
+    async def keys_after(self, folder: str, key: str) -> list[str]:
+        keys = await self.whole.keys_after(self._key(folder), self._key(key))
+        return [found.removeprefix(self._prefix) for found in keys]
+
+    @override
+    def is_full(self) -> bool:
+        return self.whole.is_full()
 
     @override
     async def lengths(self, folder: str) -> dict[str, int]:

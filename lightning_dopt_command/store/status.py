@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.store import series, stopping
+from lightning_dopt_command.store import kept, series, stopping
 from lightning_dopt_command.store.client import Client, DamagedError, each
 from lightning_dopt_command.store.log import (
     FOUNDER,
@@ -86,6 +86,10 @@ class Summary:
     """The step of the newest one."""
     machines: list[MachineCounts]
     notes: list[str]
+    earlier: list[int]
+    """The steps of the models that are stored besides the newest snapshot."""
+    now: float
+    """The time by the host's clock, or else by this machine's."""
 
 
 class _RoundSlots:
@@ -182,6 +186,11 @@ async def summary(client: Client, rounds: int = 200) -> Summary | None:
     await each(read, _of_last_rounds(steps, rounds, model, found[steps[-1]])[:-1], 16)
     records = [record for _, record in sorted(found.items()) if record is not None]
     head = records[-1]
+    # A host does not list its old records.
+    gaps = [place for place in range(1, len(records)) if records[place].parent != records[place - 1].digest]
+    if gaps:
+        records = records[gaps[-1] :]
+        rounds = len(records) // _fragments(model)
     notes = _incidents(records)
     if len(steps) > len(records):
         notes.insert(0, f"The columns samples, late and missed cover the last {rounds} rounds.")
@@ -210,6 +219,8 @@ async def summary(client: Client, rounds: int = 200) -> Summary | None:
         snapshot=snapshot,
         machines=await _sites(client, records[1:], _RoundSlots(model, records)),
         notes=notes,
+        earlier=[record.reached for record in (await kept.models(client))[:-1]],
+        now=await client.store.clock() or time.time(),
     )
 
 

@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from lightning_dopt_command import atomic
 from lightning_dopt_command.errors import Refusal, RefusalError, as_refusal
+from lightning_dopt_command.store import packs
 from lightning_dopt_command.store.credentials import settings
 from lightning_dopt_command.store.host import invitation, pasted
 
@@ -38,6 +39,13 @@ class RefusedError(OSError, Refusal):
 
 class NoCreateError(RefusedError):
     """The store cannot create an object only if it is absent."""
+
+
+class RewoundError(RefusedError):
+    """The run was taken back to an earlier step, so this process has a history that no longer exists."""
+
+    def __init__(self, line: str = "") -> None:
+        super().__init__(line or "the run was taken back to an earlier step, so this machine has to start again")
 
 
 class Store(ABC):
@@ -72,6 +80,14 @@ class Store(ABC):
     @abstractmethod
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete those of the objects that exist."""
+
+    async def keys_after(self, folder: str, key: str) -> list[str]:
+        """List the :meth:`keys` that sort after one."""
+        return [found for found in await self.keys(folder) if found > key]
+
+    def is_full(self) -> bool:
+        """Return whether the store has said that it has no room."""
+        return False
 
     async def changed(self, seconds: float) -> None:
         """Pause between two looks at the store. One that :attr:`pushes` returns as soon as an object has appeared."""
@@ -159,7 +175,7 @@ class FolderStore(Store):
                 return await asyncio.to_thread((self.root / key).read_bytes)
         except FileNotFoundError:
             await asyncio.to_thread(self._require_mount)
-            return None
+            return await asyncio.to_thread(packs.read, self.root / key)
 
     @override
     async def keys(self, folder: str) -> list[str]:
@@ -216,7 +232,11 @@ class FolderStore(Store):
         with self._refusals():
             walk = list(os.walk(self.root / folder, onerror=failed))
         self._require_mount()
-        return [Path(inner, name).relative_to(self.root).as_posix() for inner, _, names in walk for name in names]
+        keys = []
+        for inner, _, names in walk:
+            prefix = "".join(f"{name}/" for name in Path(inner).relative_to(self.root).parts)
+            keys += [prefix + name for name in names]
+        return keys
 
     def _lengths(self, folder: str) -> dict[str, int]:
         found = {}

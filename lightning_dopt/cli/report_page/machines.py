@@ -18,7 +18,7 @@ _CLOSE = 0.05
 _GOOD, _BAD = "#2a9d5c", "#d9534f"
 _COLORS = {
     **dict.fromkeys(("training", "joined", "returned", "was connected again"), _GOOD),
-    **dict.fromkeys(("silent", "cut off", "went silent", "was cut off", "stopped"), _BAD),
+    **dict.fromkeys(("silent", "hung", "cut off", "went silent", "was cut off", "stopped"), _BAD),
 }
 """Of states and events; the others are grey."""
 

@@ -14,7 +14,9 @@ import torch
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.sites.site import Site
+from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import readings
+from lightning_dopt_command.store import latest
 from lightning_dopt_command.store.client import Client
 from lightning_dopt_command.store.stores import BucketStore
 
@@ -47,6 +49,9 @@ class Reporter:
 
     last: readings.Reading | None = None
     """The newest reading."""
+    waits = False
+    """Whether the thread that trains waits for a round."""
+    validates = False
     _writing: asyncio.Future[None]
 
     def __init__(self, site: Site, devices: str, gradient_bytes: int) -> None:
@@ -56,6 +61,8 @@ class Reporter:
         self.first_step = site.step
         self.counts = readings.Reading(site.options.name, site.member.site, device=devices, step=site.step)
         """The counts as of the last sync. Only the thread that trains replaces them."""
+        self._skipped_before = site.skipped
+        self._idleness = readings.Idleness()
         self._losses = readings.LossSum()
         self._samples = self._weight = 0.0
         self._began = time.perf_counter()
@@ -80,6 +87,7 @@ class Reporter:
     def synced(self, waited: float, sent: int) -> None:
         """Update :attr:`counts`, with the seconds and bytes since this process has joined."""
         site = self._site
+        self.waits = False
         before = self.counts
         machines = {site.member.number} | {offer.number for offer in site.head.offers}
         ddp_sent = (site.step - before.step) * all_reduce_bytes(self._gradient_bytes, len(machines))
@@ -133,11 +141,26 @@ class Reporter:
         try:
             while True:
                 await asyncio.sleep(self._every)
-                self._take_reading(readings.ALONE if self._site.pace.is_alone else readings.TRAINING)
+                self._take_reading(self._observe())
                 if writing.done():
                     writing = asyncio.ensure_future(self._write())
         finally:
             writing.cancel()
+
+    def _observe(self) -> str:
+        """Return the state of this machine. This thread outlives a step that hangs, so only steps show progress."""
+        # The first step may compile the model, and hooks after the last one may save or test it.
+        has_long_task = self.validates or not self._steps or self._site.ended
+        self._idleness.observe(self._every, self._steps, self.waits, has_long_task)
+        if self._idleness.is_hung:
+            return readings.HUNG
+        if self._site.pace.is_alone:
+            return readings.ALONE
+        return readings.TRAINING
+
+    @property
+    def _steps(self) -> int:
+        return max(self._site.step - self.first_step - (self._site.skipped - self._skipped_before), 0)
 
     @property
     def _every(self) -> float:
@@ -147,6 +170,7 @@ class Reporter:
     def _take_reading(self, state: str, counts: readings.Reading | None = None) -> None:
         site = self._site
         now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
+        now |= {"steps": self._steps, "idle": self._idleness.seconds}
         if site.layout.fitted:
             now["bits"] = site.layout.setting_after(site.head).bits
         if self._store.served() is None:  # the host reaches its store without a link
@@ -155,6 +179,8 @@ class Reporter:
         self.last = replace(counts or self.counts, time=time.time(), every=self._every, state=state, **now)
         self._kept[next(self._numbers)] = self.last
         readings.thin(self._kept)
+        if (folder := hosted.folder()) is not None:
+            latest.write(folder, self.last)
 
     def _link_speed(self) -> float | None:
         """Return the Mbit/s of the best recent upload. It is a lower bound, since the store also takes time."""
@@ -182,7 +208,11 @@ class Reporter:
         if clock is None:
             return 0.0
         seconds = time.monotonic() - began
-        self._pings.append((seconds, clock + seconds / 2 - time.time()))
+        ahead = clock + seconds / 2 - time.time()
+        # Round trips cannot explain such a difference, so one of the clocks has been set.
+        if any(abs(ahead - earlier) > seconds + trip + 1.0 for trip, earlier in self._pings):
+            self._pings.clear()
+        self._pings.append((seconds, ahead))
         # The shortest round trip gives the most exact difference.
         _, ahead = min(self._pings)
         return ahead

@@ -19,7 +19,8 @@ from yarl import URL
 from lightning_dopt_command.errors import RefusalError, as_refusal
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.invitation import Invitation
-from lightning_dopt_command.store.stores import RefusedError
+from lightning_dopt_command.store.host.resolver import Resolver
+from lightning_dopt_command.store.stores import RefusedError, RewoundError
 
 POOL_SECONDS = 30.0
 """Time for which an unused connection is kept. Routers forget quiet connections, some after a minute."""
@@ -63,12 +64,12 @@ def _is_loopback(host: str) -> bool:
 class _Connector(aiohttp.TCPConnector):
     """Checks the certificate before a request is sent. Older releases of aiohttp skip their own check behind a proxy."""
 
-    def __init__(self, fingerprint: bytes, congestion: str) -> None:
+    def __init__(self, fingerprint: bytes, congestion: str, resolver: Resolver) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE  # the hash takes the place of an authority
-        super().__init__(ssl=context, limit=0, keepalive_timeout=POOL_SECONDS, use_dns_cache=False)
+        super().__init__(ssl=context, limit=0, keepalive_timeout=POOL_SECONDS, use_dns_cache=False, resolver=resolver)
         self._expected = fingerprint
         self._wanted = congestion
         self.congestion = ""
@@ -101,13 +102,16 @@ class Dialer:
         proxy: See :func:`proxy_for`.
         client: The client's random word.
         congestion: The congestion control to ask for.
+        resolver: Looks up the name of the host or the proxy.
     """
 
-    def __init__(self, invitation: Invitation, proxy: URL | None, client: str, congestion: str) -> None:
+    def __init__(
+        self, invitation: Invitation, proxy: URL | None, client: str, congestion: str, resolver: Resolver
+    ) -> None:
         self._invitation = invitation
         self._proxy = proxy
         self._base = f"https://{invitation.address}"
-        self._connector = _Connector(invitation.fingerprint, congestion)
+        self._connector = _Connector(invitation.fingerprint, congestion, resolver)
         self._session = aiohttp.ClientSession(
             connector=self._connector,
             headers={"Authorization": wire.authorization(invitation.secret), wire.CLIENT: client},
@@ -178,6 +182,8 @@ class Dialer:
         url = self._invitation.url
         if status == 401:
             return RefusedError(f"{url}: wrong invitation: the host does not accept its secret; get the current one")
+        if status == 410:
+            return RewoundError()
         if status in (409, 413):
             return RefusedError(f"{url}: {line}")
         return as_refusal(OSError(f"{url}: {line}"))

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import hmac
 import json
+import math
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -22,6 +23,8 @@ from lightning_dopt_command.store.host.uploads import Upload, Uploads
 
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _CONFLICTS = (errno.EEXIST, errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY)
+_FULL_SECONDS = 5.0
+"""Time after a refused write for which the disk counts as full. Machines repeat theirs every second."""
 
 Routes = Mapping[tuple[str, str], Callable[[web.BaseRequest, Connection], Awaitable[web.StreamResponse]]]
 """The answer to each method and path."""
@@ -45,6 +48,7 @@ class Handlers:
         self._own_client: str | None = None
         self._served = 0
         """Bytes of objects that have been sent to other machines."""
+        self._full_at = -math.inf
         self._listener = listener
         self._objects = objects
         self.uploads = Uploads(objects)
@@ -74,6 +78,8 @@ class Handlers:
         route = self._routes.get((request.method, request.path))
         if route is None:
             return _refusal(400, "the host does not know this request; use the same release on all machines")
+        if request.headers.get(wire.HISTORY, self._objects.history) != self._objects.history:
+            return _refusal(410, "the run was taken back to an earlier step")
         if self._name and request.headers.get(wire.SITE) == self._name:
             self._own_client = request.headers.get(wire.CLIENT)
         connection.is_own = request.headers.get(wire.CLIENT, "") == self._own_client
@@ -88,6 +94,8 @@ class Handlers:
         except OSError as error:
             if error.errno in _CONFLICTS:
                 return _refusal(409, "a key cannot be both an object and a folder")
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                self._full_at = time.monotonic()
             return _refusal(507, f"the host cannot use its folder: {error.strerror}")
         finally:
             del self._running[connection]
@@ -99,7 +107,10 @@ class Handlers:
             wire.EPOCH: journal.epoch,
             wire.SEQUENCE: str(journal.sequence),
             wire.CONGESTION: connection.congestion,
+            wire.HISTORY: self._objects.history,
         }
+        if time.monotonic() - self._full_at < _FULL_SECONDS:
+            headers[wire.FULL] = "1"
         if connection.is_own:
             headers[wire.SERVED] = str(self._served + self.feeds.served)
         return headers

@@ -21,6 +21,8 @@ from lightning_dopt_command.store.host.dialer import FAILURES, Dialer
 from lightning_dopt_command.store.host.frames import FrameDecoder
 from lightning_dopt_command.store.host.invitation import Invitation
 from lightning_dopt_command.store.host.mirror import Mirror
+from lightning_dopt_command.store.host.resolver import Resolver
+from lightning_dopt_command.store.stores import RewoundError
 
 T = TypeVar("T")
 
@@ -57,8 +59,14 @@ class ClientLink:
         self.served: int | None = None
         """On the hosting machine, the bytes that the host has sent to the others since this link began."""
         self._served_before: int | None = None
+        self.is_full = False
+        """Whether the host's last answer has said that its disk is full."""
+        self.keeps_history = False
+        """Whether this client has built on the run, and so must end when that is taken back."""
+        self._history: str | None = None
+        self._is_rewound = False
         self._name = name
-        self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion)
+        self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion, Resolver())
         self.dialer = self._dial()
         self._ticked = time.monotonic()
         self._awake = 0.0
@@ -100,6 +108,8 @@ class ClientLink:
             RefusedError: the certificate or the invitation is wrong.
         """
         await self.until(lambda: self._known or self._failure is not None, 2 * CONNECT)
+        if self._is_rewound:
+            raise RewoundError
         if self._known and self.silence() <= SILENCE:
             return
         if self._failure is None:
@@ -116,7 +126,7 @@ class ClientLink:
             return self.mirror.epoch == epoch and self.mirror.sequence >= sequence
 
         await self.until(lambda: has_caught_up() or self._socket is None, CATCH_UP)
-        return has_caught_up() and time.monotonic() - self._fed < SILENCE
+        return not self._is_rewound and has_caught_up() and time.monotonic() - self._fed < SILENCE
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> None:
         """Wait until a change of the feed makes a condition true, but at most ``seconds``."""
@@ -148,6 +158,8 @@ class ClientLink:
         await self.reach()
         number = str(next(self._numbers))
         headers = {wire.REQUEST: number, **options.pop("headers", {})}
+        if self.keeps_history and self._history is not None:
+            headers[wire.HISTORY] = self._history
 
         def moved() -> None:
             self._heard = self._clock()
@@ -220,6 +232,10 @@ class ClientLink:
         if epoch != needed_epoch or sequence > needed_sequence:
             self._needed = epoch, sequence
         self.host_congestion = headers[wire.CONGESTION]
+        self.is_full = wire.FULL in headers
+        if self._history is None or not self.keeps_history:
+            self._history = headers.get(wire.HISTORY)
+        self._is_rewound = self._history != headers.get(wire.HISTORY, self._history)
         if wire.SERVED in headers:
             served = int(headers[wire.SERVED])
             if self._served_before is None:

@@ -15,12 +15,34 @@ from pathlib import Path
 from typing import IO
 
 from lightning_dopt_command import atomic
+from lightning_dopt_command.store import packs, series
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.index import Change, Index, is_pushed
 from lightning_dopt_command.store.host.journal import ChangeJournal
+from lightning_dopt_command.store.log import RUN
 
 OBJECTS, UPLOADS = "objects", "uploads"
 """Folders within the host's."""
+REWOUND = "objects.rewound"
+"""The folder that is about to take the place of the objects."""
+_HISTORY = ".history"
+"""The file with the word of :data:`.wire.HISTORY`, once the run has been taken back."""
+
+
+def begin_history(root: Path) -> None:
+    """Make all machines that have trained with the objects in a folder start again."""
+    atomic.write(root / _HISTORY, uuid.uuid4().bytes[:8])
+
+
+def finish_rewind(folder: Path) -> None:
+    """Complete a rewind that was interrupted between its two renames."""
+    if (folder / REWOUND).is_dir() and not (folder / OBJECTS).exists():
+        (folder / REWOUND).rename(folder / OBJECTS)
+
+
+def runs_in(root: Path) -> list[Path]:
+    """Return the folders of the runs among a host's objects, in order."""
+    return [root, *sorted(path.parent for path in root.glob(f"{series.RUNS}/*/{RUN}"))]
 
 
 @dataclass(frozen=True)
@@ -41,7 +63,11 @@ class Objects:
         self._aside = folder / UPLOADS
         shutil.rmtree(self._aside, ignore_errors=True)
         self._aside.mkdir()
+        finish_rewind(folder)
         self.root.mkdir(exist_ok=True)
+        self.history = "first"
+        with contextlib.suppress(FileNotFoundError):
+            self.history = (self.root / _HISTORY).read_bytes().hex()
         index = Index()
         for key, length in sorted(self._scan("").items()):
             index.apply(Change(0, key, length))
@@ -110,6 +136,15 @@ class Objects:
                 if (key in found) != (key in self.journal.index.entries):
                     self.journal.record(key, found.get(key))
 
+    async def pack(self) -> None:
+        """Move old records into packs. The index has forgotten them long before."""
+        for run in runs_in(self.root):
+            for names in await asyncio.to_thread(packs.due, run):
+                await asyncio.to_thread(packs.write, run, names)
+
+    def _is_packed(self, key: str) -> bool:
+        return not self.journal.index.knows(key) and bool(packs.covering(self.root / key))
+
     @contextlib.asynccontextmanager
     async def _locking(self, keys: Collection[str]) -> AsyncIterator[None]:
         """Let one request at a time use a key, so that the journal has the order of the disk."""
@@ -133,7 +168,7 @@ class Objects:
 
     def _publish(self, key: str, file: Path, replace: bool) -> bool:
         path = self.root / key
-        if not replace and path.is_file():
+        if not replace and (path.is_file() or self._is_packed(key)):
             return False
         atomic.to_disk(file)
         with self._folders:
@@ -148,13 +183,20 @@ class Objects:
         try:
             file = (self.root / key).open("rb", buffering=0)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            return None
+            packed = packs.read(self.root / key)
+            return None if packed is None else Opened(io.BytesIO(packed), len(packed), "packed", version)
         status = os.fstat(file.fileno())
         return Opened(file, status.st_size, f"{status.st_ino}.{status.st_mtime_ns}", version)
 
     def _scan(self, folder: str) -> dict[str, int]:
         found = {}
-        for inner, _, names in os.walk(self.root / folder):
+        for inner, folders, names in os.walk(self.root / folder):
+            if packs.FOLDER in folders:
+                folders.remove(packs.FOLDER)
+            # An earlier release has left all records as files. Those that are due for packing are not listed either.
+            if os.path.basename(inner) == packs.RECORDS:
+                names.sort()
+                del names[1 : -packs.LOOSE - 2 * packs.IN_A_PACK]
             for path in (Path(inner, name) for name in names):
                 key = path.relative_to(self.root).as_posix()
                 if wire.is_key(key):

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from lightning_dopt_command.errors import as_refusal
-from lightning_dopt_command.store.host import wire
+from lightning_dopt_command.store.host import locks, wire
 from lightning_dopt_command.store.host.handlers import Handlers, Routes
 from lightning_dopt_command.store.host.identity import HostIdentity
 from lightning_dopt_command.store.host.invitation import Invitation, split_address
@@ -30,6 +30,7 @@ from lightning_dopt_command.store.series import prefix
 
 LOCK = "host.lock"
 CHORES_SECONDS = 1.0
+PACKING_SECONDS = 30.0
 
 
 def _is_own_fault(record: logging.LogRecord) -> bool:
@@ -75,6 +76,8 @@ class Host:
         self._identity: HostIdentity | None = None
         self._handlers: Handlers | None = None
         self._started = contextlib.ExitStack()
+        self._is_ending = False
+        self._wake: Callable[[], object] = lambda: None
 
     def start(self) -> None:
         """Open the port, and return when the host answers.
@@ -94,13 +97,14 @@ class Host:
             self._identity = identity = HostIdentity.of(self.folder)
             port = stack.enter_context(listen(self._bind, self.port))
             self.port = port.getsockname()[1]
-            ready: Future[Callable[[], object]] = Future()
+            self._is_ending = False
+            ready: Future[None] = Future()
             thread = threading.Thread(target=self._run, args=(port, identity, ready), name="dopt host", daemon=True)
             thread.start()
-            ask_to_end = ready.result()
+            ready.result()
             # The stack unwinds in reverse: the thread is asked to end and is joined before its port closes.
             stack.callback(thread.join)
-            stack.callback(ask_to_end)
+            stack.callback(self._ask_to_end)
             self._started = stack.pop_all()
 
     def stop(self) -> None:
@@ -129,15 +133,23 @@ class Host:
         assert self._handlers is not None
         return time.monotonic() - self._handlers.transferred_at
 
-    def _run(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
+    def _ask_to_end(self) -> None:
+        self._is_ending = True
+        with contextlib.suppress(RuntimeError):  # during a pause there is no event loop
+            self._wake()
+
+    def _run(self, port: socket.socket, identity: HostIdentity, ready: Future[None]) -> None:
         try:
-            asyncio.run(self._serve(port, identity, ready))
+            # After a pause for `dopt rewind`, the host reads its folder again.
+            while not self._is_ending:
+                with locks.serving(self.folder):
+                    asyncio.run(self._serve(port, identity, ready))
         except Exception as error:
             if ready.done():
                 raise
             ready.set_exception(error)
 
-    async def _serve(self, port: socket.socket, identity: HostIdentity, ready: Future[Callable[[], object]]) -> None:
+    async def _serve(self, port: socket.socket, identity: HostIdentity, ready: Future[None]) -> None:
         objects = Objects(self.folder)
         listener = Listener(port, identity.context, identity.secret, self._congestion)
         self._handlers = handlers = Handlers(listener, objects, self._name, self._routes)
@@ -151,9 +163,12 @@ class Host:
             read_bufsize=wire.BLOCK // 2,
         )
         accepting = asyncio.create_task(listener.accept(server))
+        packing = asyncio.create_task(_keep_packing(objects))
         ending = asyncio.Event()
-        ready.set_result(partial(asyncio.get_running_loop().call_soon_threadsafe, ending.set))
-        while not ending.is_set():
+        self._wake = partial(asyncio.get_running_loop().call_soon_threadsafe, ending.set)
+        if not ready.done():
+            ready.set_result(None)
+        while not self._is_ending and not locks.should_pause(self.folder):
             listener.cut_idle()
             with contextlib.suppress(OSError):  # requests report a failing disk
                 handlers.uploads.expire()
@@ -161,8 +176,16 @@ class Host:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(ending.wait(), CHORES_SECONDS)
         accepting.cancel()
+        packing.cancel()
         await listener.close()
         await server.shutdown(1.0)
+
+
+async def _keep_packing(objects: Objects) -> None:
+    while True:
+        await asyncio.sleep(PACKING_SECONDS)
+        with contextlib.suppress(OSError):  # requests report a failing disk
+            await objects.pack()
 
 
 async def _notice_stops(objects: Objects) -> None:

@@ -72,6 +72,18 @@ class HostStore(Store):
         return list(await self.lengths(folder))
 
     @override
+    async def keys_after(self, folder: str, key: str) -> list[str]:
+        self._check(folder)
+        index = await self._index()
+        if index is not None and key >= index.floor:
+            return [found for found in index.lengths(folder) if found > key]
+        return await super().keys_after(folder, key)
+
+    @override
+    def is_full(self) -> bool:
+        return self._link is not None and self._link.is_full
+
+    @override
     async def lengths(self, folder: str) -> dict[str, int]:
         if folder:
             self._check(folder)
@@ -125,6 +137,7 @@ class HostStore(Store):
         if self._link is None or self._link.is_closed or self._link.loop is not asyncio.get_running_loop():
             self._link = ClientLink(*self._settings)
             self._transfers = ObjectTransfers(self._link)
+        self._link.keeps_history = self.witness is not None
         return self._link
 
     async def _index(self) -> Index | None:

@@ -41,6 +41,10 @@ CONGESTION = "Dopt-Congestion"
 """Header of an answer: the congestion control with which the host sends."""
 SERVED = "Dopt-Served"
 """Header of an answer to the hosting machine: the bytes of objects and feeds that the host has sent to all others."""
+HISTORY = "Dopt-History"
+"""A word that changes when the run is taken back. A request with another word than the host's gets status 410."""
+FULL = "Dopt-Full"
+"""Header of an answer: the host has just refused a write, because its disk is full."""
 
 LARGEST = 16 << 30
 """Bytes of an object."""

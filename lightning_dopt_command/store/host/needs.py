@@ -1,0 +1,108 @@
+"""The disk and the traffic that a run takes of its host. Providers bill both."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from lightning_dopt_command import atomic, units
+from lightning_dopt_command.store import kept, log, status
+from lightning_dopt_command.store.host.objects import OBJECTS
+
+SNAPSHOT_BYTES, WORKING_BYTES = 8, 50
+"""For each trained weight: a snapshot; and the newest ones with the changes since and the model of a returning machine."""
+SMALL_FILES = 10e6
+"""Bytes of the newest records, offers and readings."""
+DISK_SHARE = 0.25
+"""The share of the free disk that earlier models may take by default."""
+FIRST_LOOK, LATER_LOOKS = 2.0, 60.0
+"""Seconds between two looks at the run, until its traffic is known and after that."""
+DAY = 86_400
+
+
+def set_budget(folder: Path, gigabytes: float | None) -> int:
+    """State the bytes for earlier models in a host's folder, and return them."""
+    file = folder / OBJECTS / kept.BUDGET
+    if gigabytes is not None:
+        budget = round(1e9 * gigabytes)
+    else:
+        # A disk that has filled up since the last start must not cost the models that are there.
+        stored = _bytes_below(folder / OBJECTS, "parts")
+        budget = max(round(DISK_SHARE * (shutil.disk_usage(folder).free + stored)), stored)
+    atomic.write(file, b"%d" % budget)
+    return budget
+
+
+async def announce(folder: Path, name: str, budget: int, say: Callable[[str], None]) -> None:
+    """Say what each run needs of the host with a ``name``, and again when its traffic has doubled. Runs until cancelled."""
+    announced = ""
+    traffic = 0.0
+    while True:
+        await asyncio.sleep(LATER_LOOKS if traffic else FIRST_LOOK)
+        try:
+            client, _ = await status.connect(str(folder / OBJECTS), quiet=True)
+            content = await client.read(log.MODEL)
+            summary = await status.summary(client, rounds=1)
+        except (status.NoRunError, OSError):
+            continue
+        except ValueError as error:
+            say(f"cannot estimate disk and traffic: {error}")
+            return
+        if content is None:
+            continue
+        model = json.loads(content)
+        if announced != client.store.url:
+            announced = client.store.url
+            say(disk_line(model, budget, shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts")))
+        if summary is None or summary.head.last or not summary.head.step_seconds:
+            continue
+        machines, nbytes = daily_traffic(model, summary, name)
+        if nbytes > 2 * traffic:
+            traffic = nbytes
+            rounds = f"{machines} machines and rounds of {summary.sync_every} steps"
+            say(f"with {rounds}, this host sends about {_rounded(nbytes)} a day")
+
+
+def disk_line(model: Mapping[str, Any], budget: int, free: int) -> str:
+    """Describe the disk that the run of a model needs."""
+    weights = sum(count for count, _, _ in model["pieces"])
+    models = min(kept.MOST * SNAPSHOT_BYTES * weights, budget)
+    needed = WORKING_BYTES * weights + SMALL_FILES + models
+    line = f"the run needs up to {_rounded(needed)} of disk, {_rounded(models)} of it for earlier models (--keep_gb)"
+    if 0 < budget < SNAPSHOT_BYTES * weights:
+        line += f"; one may take {_rounded(SNAPSHOT_BYTES * weights)}, so raise that to keep any"
+    if needed > free:
+        line += f"; only {_rounded(free)} are free, so make room, or use a --dir on a larger disk"
+    return line
+
+
+def daily_traffic(model: Mapping[str, Any], summary: status.Summary, host: str) -> tuple[int, float]:
+    """Return the machines of a run, at least two, and the bytes that its host sends them in a day at the present pace."""
+    head = summary.head
+    names = {machine.name for machine in summary.machines if machine.last is not None}
+    machines = max(len(names), 2)
+    download: float = (machines - 1) * summary.message_bytes
+    if head.means:
+        download = summary.message_bytes + sum(mean_bytes for _, _, mean_bytes in model["pieces"])
+    download += len(model["fragments"]) * len(head.encode())
+    rounds = DAY / (summary.sync_every * head.step_seconds)
+    return machines, (machines - (host in names)) * download * rounds
+
+
+def _bytes_below(objects: Path, kind: str) -> int:
+    total = 0
+    for folder in [objects / kind, *objects.glob(f"runs/*/{kind}")]:
+        for inner, _, names in os.walk(folder):
+            with suppress(FileNotFoundError):  # deleted meanwhile
+                total += sum(Path(inner, name).stat().st_size for name in names)
+    return total
+
+
+def _rounded(nbytes: float) -> str:
+    return units.fitting(units.BYTES, nbytes).written(nbytes, 2)
