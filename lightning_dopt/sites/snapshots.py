@@ -13,6 +13,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import IO, Any
 
 from lightning_dopt.errors import as_refusal
+from lightning_dopt_command.store import kept
 from lightning_dopt_command.store.client import Client, DamagedError, each
 from lightning_dopt_command.store.log import (
     ALONE,
@@ -283,6 +284,7 @@ async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]
     """Delete everything but the two newest snapshots, what replaying from the older one reads, and the records.
 
     Records stay for ever: a site that wakes up would create a deleted one again, and fork the run.
+    A host also keeps some earlier snapshots.
 
     Args:
         client: Store client of this site.
@@ -304,9 +306,12 @@ async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]
         late = min(earlier[slot] for slot in layout.slots)
     # An index is deleted before the parts that it names, and an offer before its pieces.
     first_kept = {"snapshots": older, "parts": older, "means": older + 1, "offers": late, "data": late}
-    for kind, kept in first_kept.items():
+    spared = await kept.spared(client, start, older)
+    for kind, first in first_kept.items():
         names = await client.names(kind)
-        old = {step for step in steps_in(names) if step < kept}
+        old = {step for step in steps_in(names) if step < first}
+        if kind in ("snapshots", "parts"):
+            old -= spared
         await client.delete([f"{kind}/{name}" for name in names if step_of(name) in old])
     for record in [record for record in merges if record.step <= older]:
         merges.remove(record)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from torch import Tensor
 
+from lightning_dopt_command.store import kept
 from lightning_dopt_command.store.client import Client, DamagedError
 from lightning_dopt_command.store.log import SITE, STATE_PARTS, STATES, at, step_of, steps_in
 
@@ -37,15 +39,16 @@ async def blob_of(client: Client, tensors: Mapping[str, Tensor]) -> Blob:
 
 
 async def write(client: Client, step: int, site: str, name: str, blob: Blob, alone: bool = True) -> None:
-    """Write a state, and delete all but those of the two newest steps. Unless ``alone``, the first writer of a name wins."""
+    """Write a state, and delete old ones that no snapshot needs. Unless ``alone``, the first writer of a name wins."""
     await snapshots.write_blobs(client, at(STATES, step, name), at(STATE_PARTS, step, site, name), [blob], alone=alone)
     steps = steps_in(await client.names(STATES))
     if len(steps) <= 2:
         return
+    spared = await kept.spared_states(client, steps)
     # An index is deleted before the parts that it names.
     for kind in (STATES, STATE_PARTS):
         keys = await client.names(kind)
-        old = {found for found in steps_in(keys) if found < steps[-2]}
+        old = {found for found in steps_in(keys) if found < steps[-2]} - spared
         await client.delete([f"{kind}/{key}" for key in keys if step_of(key) in old])
 
 
@@ -67,26 +70,26 @@ async def read(client: Client, step: int, name: str, known: Sequence[str] = ()) 
         return dict(await asyncio.to_thread(trees.unpack, file.read()))
 
 
-async def newest(client: Client) -> State:
-    """Return the newest state, which is empty if no such tensor has changed yet.
+async def newest(client: Client, until: float = math.inf) -> State:
+    """Return the newest state up to a step, which is empty if no such tensor has changed yet.
 
     Raises:
         DamagedError: it is damaged.
     """
     for _ in range(TRIES - 1):
         try:
-            return await _newest(client)
+            return await _newest(client, until)
         except DamagedError:
             continue
-    return await _newest(client)
+    return await _newest(client, until)
 
 
-async def _newest(client: Client) -> State:
+async def _newest(client: Client, until: float) -> State:
     # The names of one step sort in the order in which they are written.
     for key in reversed(await client.names(STATES)):
         step = step_of(key)
         name = key.partition("/")[2]
-        if step is not None and (name in (FINAL_BATCH, LAST) or SITE.fullmatch(name)):
+        if step is not None and step <= until and (name in (FINAL_BATCH, LAST) or SITE.fullmatch(name)):
             return State(step, await read(client, step, name))
     return State(0, {})
 

@@ -348,6 +348,8 @@ class SiteRounds:
         # Writes of the user's code are looked for before the sync, which writes weights itself.
         self.writes.compare()
         self._report_work()
+        if self.reporter is not None:
+            self.reporter.waits = True
         began = time.perf_counter()
         with phase("wait"), self._copies.following():
             state = self._run(on_leader)
@@ -434,6 +436,8 @@ class SiteRounds:
 
     def before_validation(self) -> None:
         """Put the run's model into the module until :meth:`after_validation`, if :class:`ValidationChoice` takes it."""
+        if self.reporter is not None:
+            self.reporter.validates = True
         if not self.active or self.tensors.shown:
             return
         self._validation.begin(self.loop.step)
@@ -452,6 +456,8 @@ class SiteRounds:
 
     def after_validation(self) -> None:
         """Continue with the site's own weights, or with those that the user's code has written."""
+        if self.reporter is not None:
+            self.reporter.validates = False
         if self.active and self.tensors.hide():
             self.writes.continue_from_mark()
 
