@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 import time
 
@@ -11,7 +12,7 @@ from lightning_dopt_command.hosted.folder import STARTING, Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import HostOptions
 from lightning_dopt_command.store import log, places
-from lightning_dopt_command.store.host import server
+from lightning_dopt_command.store.host import needs, repair, server
 
 INVITATION = "invitation"
 FOUNDER = f"{places.OBJECTS}/founder"
@@ -31,6 +32,9 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         OSError: the port cannot be opened.
     """
     inside = addresses.from_inside(options.bind)
+    if repaired := await repair.repair(folder.path):
+        launcher.say(repaired)
+    budget = needs.set_budget(folder.path, options.keep_gb)
     if options.command:
         folder.write(FOUNDER, folder.name)
     else:
@@ -42,6 +46,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     host_end.withdraw(folder)
     service = server.Host(folder.path, options.port, options.bind, name=folder.name)
     service.start()
+    announcing = asyncio.ensure_future(needs.announce(folder.path, folder.name, budget, launcher.say))
     try:
         place = places.RunPlace.of(service.invitation(inside))
         folder.remember(place, hosts=True)
@@ -61,6 +66,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
             await _let_others_notice(service, folder, launcher)
         return status
     finally:
+        announcing.cancel()
         service.stop()
 
 

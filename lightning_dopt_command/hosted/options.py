@@ -57,6 +57,7 @@ class HostOptions(LauncherOptions):
     port: int
     bind: str
     machines: int
+    keep_gb: float | None
 
 
 @dataclass(frozen=True)
@@ -115,7 +116,11 @@ def parse_host(words: Sequence[str]) -> HostOptions:
     parser.add_argument("--bind", default="", metavar="IP", help=bind)
     machines = "wait before the first step until N machines are ready to train, this one included (default 1)"
     parser.add_argument("--machines", type=int, default=1, metavar="N", help=machines)
+    keep = "gigabytes of disk for up to 10 earlier models of a run (default: a quarter of the free disk)"
+    parser.add_argument("--keep_gb", type=float, metavar="GB", help=keep)
     options = HostOptions(**parser.read(words))
+    if options.keep_gb is not None and not 0 <= options.keep_gb <= 1e9:
+        raise RefusalError(f"--keep_gb {options.keep_gb:g}: must be a number of gigabytes, or 0 to keep none")
     if options.machines < 1:
         raise RefusalError(f"--machines {options.machines}: must be at least 1")
     if not 0 < options.port < 65_536:
