@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Sync
+from lightning_dopt_command.store import kept
 from lightning_dopt_command.store.client import Client, DamagedError
 from lightning_dopt_command.store.log import MODEL, RUN, Record, at, parse_record, steps_in
 from lightning_dopt_command.store.places import is_hosted, own_copy
@@ -43,7 +45,11 @@ def may_be_run(url: str) -> bool:
 
 
 def read_model(
-    url: str, options: Mapping[str, Any] | None = None, start: Callable[[], nn.Module] | None = None
+    url: str,
+    options: Mapping[str, Any] | None = None,
+    start: Callable[[], nn.Module] | None = None,
+    *,
+    step: int | None = None,
 ) -> dict[str, Any]:
     """Read the model of a run after its newest round. Nothing is written to the store.
 
@@ -51,6 +57,7 @@ def read_model(
         url: Address of the run, its invitation, or the folder of one of its machines. A sealed one needs ``DOPT_SECRET``.
         options: See ``store_options`` of :class:`~lightning_dopt.SiteStrategy`.
         start: Creates the module as the run began with it, for pretrained weights that the store does not hold.
+        step: Read the newest stored model up to this step instead. A host keeps some earlier ones.
 
     Returns:
         ``state_dict``; ``about``, the module's description for ``dopt export``; ``step``; ``end``, the step at which the run
@@ -67,12 +74,14 @@ def read_model(
         away = ""
         if copy is not None:
             away = await why_away(url, options)
+        if away and step is not None:
+            raise RefusalError(f"--step {step}: {away}, and only the host has earlier models; export from its --dir")
         if away:
             client, run = await connect(str(copy))
         else:
             client, run = await connect(url, options)
         try:
-            return await model_in(client, run, start) | {"away": away}
+            return await model_in(client, run, start, step) | {"away": away}
         finally:
             await client.store.close()
 
@@ -84,7 +93,7 @@ def read_model(
 
 
 async def model_in(
-    client: Client, run: Mapping[str, Any], start: Callable[[], nn.Module] | None = None
+    client: Client, run: Mapping[str, Any], start: Callable[[], nn.Module] | None = None, step: int | None = None
 ) -> dict[str, Any]:
     """:func:`read_model` with a client and the manifest of the run that it has opened."""
     url = client.store.url
@@ -99,8 +108,14 @@ async def model_in(
     layout = _layout(run, model)
     fragments = _fragments(model) if layout is None else layout.fragments
     anchors = {f: added.empty_anchor(f) for f in fragments}
-    head = await _load_newest(client, model["start"], anchors, layout, lookup)
-    newest = max([head.step, *steps_in(await client.names("rounds"))])
+    stored = await snapshots.complete(client, model["start"])
+    if step is not None:
+        chosen = await kept.model_at(client, step)
+        stored = [(found, site) for found, site in stored if found == chosen.step]
+    head = await _load_first_whole(client, stored, anchors, layout, lookup)
+    newest = head.step
+    if step is None:
+        newest = max([newest, *steps_in(await client.names("rounds", after=f"{head.step:010}"))])
     problem = "its plan has custom components; import them, and call export_checkpoint"
     if layout is not None:
         member = Member(client, SiteOptions("export"), number=-1, token="", layout=layout, start=model["start"])
@@ -108,7 +123,7 @@ async def model_in(
     trained = tensors_of(anchors)
     changed = {}
     if "untrained" in model:
-        changed = (await states.newest(client)).tensors
+        changed = (await states.newest(client, math.inf if step is None else head.step)).tensors
         result = await states.result_at(client, head.step)
         trained |= {name: values for name, values in result.items() if name in trained}
         changed |= result
@@ -185,11 +200,15 @@ def _fragments(model: Mapping[str, Any]) -> list[FlatFragment]:
     ]
 
 
-async def _load_newest(
-    client: Client, start: int, anchors: dict[FlatFragment, Anchor], layout: Layout | None, lookup: Lookup
+async def _load_first_whole(
+    client: Client,
+    stored: list[tuple[int, str]],
+    anchors: dict[FlatFragment, Anchor],
+    layout: Layout | None,
+    lookup: Lookup,
 ) -> Record:
     problem = DamagedError(f"{client.store.url} has no snapshot yet")
-    for step, site in await snapshots.complete(client, start):
+    for step, site in stored:
         try:
             record = parse_record(await snapshots.needed(client, at("rounds", step)))
             async with snapshots.downloaded(client, at("snapshots", step, site)) as files:
