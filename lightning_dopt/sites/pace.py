@@ -140,7 +140,9 @@ class Pace:
 
     def with_times(self, offer: Offer) -> Offer:
         """Add to an offer the times that fitted rounds follow."""
-        latency, transfer, encoding = (round(time, 6) for time in (self._latency, self._transfer, self.encoding))
+        # On a link that keeps failing, any round may meet an interruption, and training should continue through it.
+        delay = max(self._latency, self.client.interruption())
+        latency, transfer, encoding = (round(time, 6) for time in (delay, self._transfer, self.encoding))
         return replace(offer, latency=latency, transfer=transfer, encoding=encoding)
 
     def timing(self) -> Timing:
