@@ -44,6 +44,7 @@ def export_checkpoint(
     store_options: Mapping[str, Any] | None = None,
     merge: bool = False,
     base: str | None = None,
+    step: int | None = None,
 ) -> str:
     """Write the mean model of a checkpoint, as ``dopt export`` does.
 
@@ -58,6 +59,7 @@ def export_checkpoint(
         store_options: For a run of sites, as in :class:`~lightning_dopt.SiteStrategy`.
         merge: Write a whole model in place of a LoRA adapter. ``checkpoint`` may then also be the folder of an adapter.
         base: With ``merge``: the adapter's base model, if it has moved since training.
+        step: For a hosted run: write its newest stored model up to this step.
 
     Returns:
         A line that says what was written and how to load it.
@@ -76,12 +78,14 @@ def export_checkpoint(
     old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
     _refuse_files(target, old, overwrite)
     source = os.path.expanduser(checkpoint)
+    if step is not None and not may_be_run(series.split(source)[0]):
+        raise RefusalError(f"--step {step}: is for hosted runs, and {checkpoint} is none; leave it out")
     if os.path.isfile(os.path.join(source, adapters.CONFIG)):
         if not merge or target.resolve() == Path(source).resolve():
             raise RefusalError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
         saved = _merged(Path(source), base)
     else:
-        saved = _read(source, trust, start, store_options)
+        saved = _read(source, trust, start, store_options, step)
         if not saved["state_dict"] and saved.get("current_model_state"):
             # In earlier releases, Lightning's callback averaged a recipe's module before it had a network.
             warnings.warn(f"{checkpoint} has no averaged weights, so the last trained ones are exported", stacklevel=2)
@@ -104,12 +108,12 @@ def export_checkpoint(
             os.replace(Path(part, name), target / name)
     for name in old - new:
         (target / name).unlink()
-    step = f" of step {saved['global_step']}" if "global_step" in saved else ""
+    when = f" of step {saved['global_step']}" if "global_step" in saved else ""
     if UNFINISHED in saved:
-        step += f" (its run had not finished: saved at {saved[UNFINISHED]})"
-    card.write(target, saved.get(formats.KEY) or {}, code, step)
-    step += saved.get(_BEHIND, "")
-    return f"{folder} has the model{step}; load it with {card.with_folder(code, str(target))}"
+        when += f" (its run had not finished: saved at {saved[UNFINISHED]})"
+    card.write(target, saved.get(formats.KEY) or {}, code, when)
+    when += saved.get(_BEHIND, "")
+    return f"{folder} has the model{when}; load it with {card.with_folder(code, str(target))}"
 
 
 def _merged(adapter: Path, base: str | None) -> dict[str, Any]:
@@ -131,7 +135,7 @@ def _without_adapter(saved: Mapping[str, Any], base: str | None) -> dict[str, An
 
 
 def _read(
-    path: str, trust: bool, start: Callable[[], nn.Module] | None, options: Mapping[str, Any] | None
+    path: str, trust: bool, start: Callable[[], nn.Module] | None, options: Mapping[str, Any] | None, step: int | None
 ) -> dict[str, Any]:
     """Read a checkpoint, or the model of a run of sites in the same form."""
     address, number = series.split(path)
@@ -142,15 +146,18 @@ def _read(
             path = addresses.surviving(shard_folders.surviving(path))
         return mean_checkpoint(path, trust, start)
     try:
-        model = read_model(path, options, start)
+        model = read_model(path, options, start, step=step)
     except (NoRunError, ImportError, TimeoutError) as error:  # in a bucket it may be a checkpoint, which fsspec reads
+        if step is not None:
+            raise
         try:
             return mean_checkpoint(path, trust, start)
         except (ImportError, OSError):
             raise error from None
     about = {} if model["about"] is None else {formats.KEY: model["about"]}
     facts = (model["about"] or {}).get("card", {})
-    if "data" in facts:  # the card of a private run has no data, and gets no losses
+    # The card of a private run has no data, and gets no losses. Nor are the last ones those of an earlier model.
+    if "data" in facts and step is None:
         source = str(own_copy(path)) if model["away"] else path
         facts["metrics"] = facts.get("metrics", {}) | last_losses(source, options)
     if model["end"] is not None and model["run_step"] < model["end"]:
