@@ -14,7 +14,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import yaml_text
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
-from lightning_dopt_command.store import series
+from lightning_dopt_command.store import kept, series
 from lightning_dopt_command.store.credentials import OPTIONS_HELP, parse_options
 
 
@@ -33,6 +33,7 @@ def export(words: Sequence[str]) -> str:
             store_options=options,
             merge=given.merge,
             base=given.base,
+            step=given.step,
         )
     except ModuleNotFoundError as error:
         raise ImportError(f"needs {error.name}: pip install transformers peft safetensors timm") from error
@@ -69,6 +70,7 @@ def _parser() -> OneLine:
     parser.add_argument(
         "-c", "--config", help="the run's config.yaml, if the weights that it began with are not stored"
     )
+    parser.add_argument("--step", type=int, metavar="N", help=kept.STEP_HELP)
     parser.add_argument("--run", type=int, metavar="N", help=series.HELP)
     parser.add_argument("--store_options", help=OPTIONS_HELP)
     return parser
