@@ -63,8 +63,11 @@ class RunStatus(Callback):
 
     def on_train_batch_start(self, trainer: Any, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Begin to report at the first batch, when the module and the strategy have prepared everything."""
-        if self._courier is None and not trainer.local_rank and trainer.loggers and not has_other_machines(trainer):
+        if self._courier is None and not trainer.local_rank and self._has_reader(trainer):
             self._start(trainer)
+
+    def _has_reader(self, trainer: Any) -> bool:
+        return bool(trainer.loggers) and not has_other_machines(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: LightningModule, outputs: Any, batch: Any, *_: Any) -> None:
         """Count the batch."""
@@ -128,8 +131,11 @@ class RunStatus(Callback):
             step=trainer.global_step,
             last_step=last_step(trainer),
         )
+        self._courier = self._make_courier(trainer, _with_validation(first, trainer), node)
+
+    def _make_courier(self, trainer: Any, first: readings.Reading, node: int) -> Courier:
         store = default_store() if trainer.num_nodes > 1 else None
-        self._courier = Courier(_with_validation(first, trainer), store, node, trainer.num_nodes, _file(trainer))
+        return Courier(first, store, node, trainer.num_nodes, _file(trainer))
 
     def _update(self, trainer: Any) -> None:
         if self._courier is None:

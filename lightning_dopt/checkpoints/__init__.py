@@ -29,6 +29,7 @@ The other modules:
 * ``replica_files`` names and removes the ranks' files, ``last`` finds the newest checkpoint, and ``own_paths`` translates
   the paths of rank 0 for this machine.
 * ``disks`` gives all ranks one outcome of a file operation, and sends files. ``errors`` turns failures of disks into refusals.
+* ``foreign`` keeps the machines of a hosted run from loading each other's pickles.
 * ``whole_files`` and ``addresses`` write one file atomically. ``shard_folders`` does so for the folder of a sharded model, and
   ``background`` keeps the order of a save while training continues.
 * ``references`` and ``sharing`` store equal tensors once. ``tensors`` and ``copies`` work on nested states.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
-from lightning_dopt.checkpoints import last, whole_files
+from lightning_dopt.checkpoints import foreign, last, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.rank_store import RankStore
 from lightning_dopt.lightning import TrainerFn
@@ -21,13 +22,15 @@ class CheckpointChoice:
 
     def __init__(self, store: RankStore) -> None:
         self._store = store
-        self._wants_last = False
+        self._wanted: Any = None
+        self.offer: Callable[[Any, Any, Any], Any] | None = None
+        """Has the last word in the next choice. It gets the Trainer, the user's ``ckpt_path``, and the path for that."""
         self._own_folders: list[str] | None = None
 
     def propose(self, trainer: Any, wanted: Any) -> Any:
         """Return the value that Lightning takes for ``ckpt_path``. The ranks are not connected yet."""
-        self._wants_last = wanted == "last"
-        if self._wants_last:
+        self._wanted = wanted
+        if wanted == "last":
             return last.last_at_address(trainer) or wanted
         if wanted == "hpc" and self._store.ranks.global_rank != 0 and trainer.state.fn == TrainerFn.FITTING:
             # Only the first node is sure to have the file.
@@ -40,14 +43,18 @@ class CheckpointChoice:
 
     def agree(self, trainer: Any, path: Any) -> Any:
         """Return the path that this rank loads from, given the one that Lightning has chosen here. Collective."""
-        wants_last, self._wants_last = self._wants_last, False
+        wanted, self._wanted = self._wanted, None
+        offer, self.offer = self.offer, None
         folders, self._own_folders = self._own_folders, None
         store = self._store
         disks = Disks(store.ranks, together=store.ranks.world_size > 1)
         # No folders are noted when a tuner loads in the middle of a fit.
         if folders is not None:
             self._prepare_folders(disks, trainer, folders)
-        path = last.agree(disks, store.paths, path, trainer, wants_last)
+        path = last.agree(disks, store.paths, path, trainer, wanted == "last")
+        if offer is not None:
+            path = offer(trainer, wanted, path)
+        foreign.refuse_path(path)
         store.all_load = bool(path)
         return path
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import socket
 import tempfile
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import fsspec
 import torch
 
+from lightning_dopt.checkpoints import foreign
 from lightning_dopt.checkpoints.errors import refusing_os_errors
-from lightning_dopt.comm import plain
+from lightning_dopt.comm import plain, relayed
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
 
@@ -138,6 +139,8 @@ class Disks:
             for their_node, their_paths in self.gather((node, received)).values():
                 if their_node == node:
                     paths |= {name: their_paths[name] for name in lacking if name in their_paths}
+            for path in paths.values():
+                foreign.refuse_path(path)
             # The agreement also keeps the folder until all ranks of this node have read from it.
             return self.agreed(what, lambda: use(paths), RefusalError)
 
@@ -177,21 +180,33 @@ def _transfer(routes: list[_FileRoute], rank: int, have: Mapping[str, str], fold
 
 def _send(path: str, target: int) -> None:
     try:
-        with fsspec.open(path, "rb", expand=False) as file:
-            while part := file.read(_PART):
-                plain.send(torch.frombuffer(bytearray(part), dtype=torch.uint8), target)
+        for part in foreign.contents(path, _PART) if relayed.is_active() else _bytes_of(path):
+            plain.send(part, target)
     finally:
         plain.send(None, target)  # also after an error, or the receiver would wait for ever
 
 
+def _bytes_of(path: str) -> Iterator[torch.Tensor]:
+    with fsspec.open(path, "rb", expand=False) as file:
+        while part := file.read(_PART):
+            yield torch.frombuffer(bytearray(part), dtype=torch.uint8)
+
+
 def _receive(path: str, source: int) -> None:
-    part: Any = plain.receive(source)
+    parts = _parts_from(source)
+    if relayed.is_active():
+        foreign.write(parts, path)
+        return
     try:
         with open(path, "wb") as file:
-            while part is not None:
+            for part in parts:
                 file.write(part.numpy())
-                part = plain.receive(source)
     except OSError:
-        while part is not None:  # take the rest, or the sender would wait for ever
-            part = plain.receive(source)
+        for _ in parts:  # take the rest, or the sender would wait for ever
+            pass
         raise
+
+
+def _parts_from(source: int) -> Iterator[Any]:
+    while (part := plain.receive(source)) is not None:
+        yield part

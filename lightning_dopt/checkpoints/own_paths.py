@@ -27,6 +27,12 @@ class OwnPaths:
     def __init__(self) -> None:
         self._folders: dict[str, str] = {}
         self._bases: list[tuple[str, str]] = []
+        self._pinned: set[str] = set()
+
+    def pin(self, first: str, own: str) -> None:
+        """Let a folder of this machine stand for one of rank 0, wherever both lie."""
+        self._folders[first] = own
+        self._pinned.add(first)
 
     def agree(self, disks: Disks, folders: list[str]) -> None:
         """Pair this rank's folders with those that rank 0 has in the same order. Collective."""
@@ -46,7 +52,7 @@ class OwnPaths:
             first_bases: The :func:`bases` of rank 0.
         """
         self._bases = list(zip(first_bases, bases(), strict=True))
-        if first == own or not os.path.isabs(first) or not whole_files.is_local(own):
+        if first in (own, *self._pinned) or not os.path.isabs(first) or not whole_files.is_local(own):
             return
         own = whole_files.real(own)
         chosen = first

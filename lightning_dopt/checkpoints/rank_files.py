@@ -92,6 +92,10 @@ class RankFiles(ParallelStrategy):
         """Note where this rank's callbacks save. Called before their ``setup``."""
         self._checkpoint_choice.note_folders(trainer)
 
+    def offer_checkpoint(self, choose: Callable[[Any, Any, Any], Any]) -> None:
+        """Let ``choose`` replace the checkpoint that this fit resumes from; see :attr:`CheckpointChoice.offer`."""
+        self._checkpoint_choice.offer = choose
+
     def agree_on_checkpoint(self, trainer: Any, path: Any) -> Any:
         """Return the path that this rank loads from, given the one that Lightning has chosen here. Collective.
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from lightning_dopt.checkpoints import references, replica_files, whole_files
+from lightning_dopt.checkpoints import foreign, references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
 from lightning_dopt.checkpoints.errors import refusing_os_errors
@@ -425,6 +425,7 @@ def _try_to_read(path: Any, read: Read, disks: Disks) -> tuple[State | None, str
 
 @refusing_os_errors()
 def _read_or_refuse(path: Any, read: Read, disks: Disks) -> State:
+    foreign.refuse_path(path)
     try:
         with replica_files.local(path) as place:
             return read(place)

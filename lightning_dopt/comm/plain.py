@@ -1,6 +1,7 @@
 """Send plain data between processes: numbers, strings, tensors, arrays, paths, and lists, tuples and dictionaries of them.
 
-Received data is loaded with ``weights_only=True``, so that no code from another process is executed.
+Received data is loaded with ``weights_only=True``, so that no code from another process is executed. Between the
+machines of ``dopt host`` and ``dopt join`` nothing is unpickled at all.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import outside
+from lightning_dopt.comm import outside, relayed
 from lightning_dopt.comm.groups import device_of
+from lightning_dopt.comm.relayed import encoding
 
 T = TypeVar("T")
 
@@ -73,6 +75,8 @@ def pack(value: Any) -> Tensor:
     Raises:
         TypeError: the value is not plain data.
     """
+    if relayed.is_active():
+        return encoding.to_tensor(value)
     file = io.BytesIO()
     try:
         torch.save(value, file)
@@ -93,6 +97,8 @@ def unpack(data: Tensor) -> Any:
     Raises:
         TypeError: the value is not plain data.
     """
+    if relayed.is_active():
+        return encoding.from_tensor(data)
     try:
         with allowed():
             return torch.load(io.BytesIO(data.numpy().tobytes()), map_location="cpu", weights_only=True)

@@ -19,6 +19,7 @@ Terms:
 * *Fixed ranks* are one process group that trains from start to end, unlike the machines of a hosted run, which join and leave.
 """
 
+from lightning_dopt.loops import relayed as relayed
 from lightning_dopt.loops.fabric import FabricStrategy
 from lightning_dopt.loops.hugging_face import attach_trainer
 from lightning_dopt.loops.run import Run, attach

@@ -28,6 +28,7 @@ from lightning_dopt.loops import calls, trainer_folders
 from lightning_dopt.loops.local_gathers import with_local_gathers
 from lightning_dopt.loops.loop import advance, counts_steps
 from lightning_dopt.loops.run import Run
+from lightning_dopt.loops.startup import is_relayed
 from lightning_dopt.loops.trainer_epochs import TrainerEpochs
 from lightning_dopt.loops.trainer_folders import FILE
 from lightning_dopt.plan import Plan
@@ -146,6 +147,11 @@ class AttachedTrainer:
     def _begin(self, on_train_begin: Callable[..., Any], *given: Any, **options: Any) -> Any:
         trainer = self.trainer
         _require(trainer, *_COUNTERS)
+        if is_relayed(self.plan, self._options.get("url")):
+            raise RefusalError(
+                "attach_trainer: this plan needs fixed ranks, among which transformers cannot divide its data under "
+                '`dopt host` and `dopt join`; use "slow_link", Lightning\'s Trainer or attach'
+            )
         run = self.run = self._stack.enter_context(Run(trainer.model, trainer.optimizer, self.plan, **self._options))
         named = run.model.named_parameters(remove_duplicate=False)
         run.left_out = frozenset(name for name, p in named if not p.requires_grad)

@@ -54,6 +54,7 @@ class Run(RunState):
 
     Under ``dopt host`` and ``dopt join``, or with an address, the ranks are one machine of a run that others join and leave. They
     average their gradients in every step, the plan runs between the machines, and the run's model takes the place of the mean.
+    With a plan that such a run cannot follow, such as gossip, the machines of ``dopt host --machines N`` are fixed ranks.
 
     Args:
         model: On this rank's device, and not wrapped in DDP or FSDP.
@@ -76,10 +77,16 @@ class Run(RunState):
     _in_with_block = False
     _site_class: ClassVar[type[Run]]
     """The subclass for hosted runs and buckets, which ``site.py`` sets."""
+    _relayed_class: ClassVar[type[Run]]
+    """The subclass for fixed ranks in a hosted run, which ``relayed.py`` sets."""
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`SiteRun` under ``dopt host`` and ``dopt join``, and for an address."""
         plan = args[2] if len(args) > 2 else options.get("plan")
+        if not cls.at_site and startup.is_relayed(plan, options.get("url")):
+            if cls is not Run:
+                raise RefusalError(f"{cls.__name__}: only attach itself trains with fixed ranks in a hosted run")
+            return super().__new__(cls._relayed_class)
         if cls.at_site or not startup.is_site(plan, options.get("url")):
             return super().__new__(cls)
         if cls is not Run:

@@ -24,7 +24,7 @@ from lightning_dopt.loops.mean_model import MeanModel
 from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.same_batches import SameBatches
 from lightning_dopt.loops.saving import State
-from lightning_dopt.loops.startup import is_address
+from lightning_dopt.loops.startup import between_machines, is_address
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure
 from lightning_dopt.sites.layout import check_plan
@@ -35,7 +35,6 @@ from lightning_dopt.strategies.sites.batches import length_of
 from lightning_dopt.strategies.sites.leader import Leader, StoppedError
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.rounds import SiteRounds
-from lightning_dopt.topology import Complete, Hierarchical, Sites
 from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
@@ -69,7 +68,7 @@ class SiteRun(Run):
             url = plan
             plan = "slow_link"
         self.url = hosted.store_url("attach", url)
-        self.plan = _between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
+        self.plan = between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
         check_plan(self.plan)
         unknown = site_options.keys() - set(_OPTIONS)
         if unknown:
@@ -339,21 +338,6 @@ def _world_size() -> int:
     if dist.is_initialized():
         return dist.get_world_size()
     return int(os.environ.get("WORLD_SIZE", "1"))
-
-
-def _between_machines(plan: Plan) -> Plan:
-    """Return a plan without ``within``: the ranks of a machine are one site anyway."""
-    syncs = []
-    for sync in plan:
-        topology = sync.topology
-        averages_within_sites = isinstance(topology, Sites) and sync.what.slot == "gradients"
-        if isinstance(topology, Hierarchical) and isinstance(topology.between, Complete):
-            syncs.append(Sync(**sync.arguments() | {"topology": Complete()}))
-        elif not averages_within_sites:
-            syncs.append(sync)
-    if syncs == list(plan):
-        return plan
-    return Plan(**plan.arguments() | {"syncs": syncs})
 
 
 def _reseed(*numbers: int) -> None:

@@ -12,12 +12,17 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from lightning_dopt.comm import groups
+from lightning_dopt import plans
+from lightning_dopt._utils.part import as_part
+from lightning_dopt.comm import groups, relayed
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.plan import Plan
+from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure, rendezvous
+from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.topology import Complete, Hierarchical, Sites
+from lightning_dopt_command.relay import client
 
 _COMMUNICATING_CLASSES = {
     "DTensor",
@@ -38,7 +43,34 @@ def is_address(plan: Any) -> bool:
 
 def is_site(plan: Any, url: Any) -> bool:
     """Return whether these arguments make the ranks one machine of a hosted run or at a bucket."""
-    return url is not None or is_address(plan) or hosted.is_launched()
+    return url is not None or is_address(plan) or (hosted.is_launched() and not is_relayed(plan, url))
+
+
+def is_relayed(plan: Any, url: Any) -> bool:
+    """Return whether the ranks span the machines of ``dopt host`` and ``dopt join``, because the plan needs fixed ranks."""
+    if url is not None or plan is None or is_address(plan) or not client.has_launcher():
+        return False
+    plan = as_part("attach", "plan", plan, Plan, plans.published())
+    try:
+        check_plan(between_machines(plan))
+    except RefusalError:
+        return True
+    return relayed.is_active()
+
+
+def between_machines(plan: Plan) -> Plan:
+    """Return a plan without ``within``: the ranks of a machine are one site anyway."""
+    syncs = []
+    for sync in plan:
+        topology = sync.topology
+        averages_within_sites = isinstance(topology, Sites) and sync.what.slot == "gradients"
+        if isinstance(topology, Hierarchical) and isinstance(topology.between, Complete):
+            syncs.append(Sync(**sync.arguments() | {"topology": Complete()}))
+        elif not averages_within_sites:
+            syncs.append(sync)
+    if syncs == list(plan):
+        return plan
+    return Plan(**plan.arguments() | {"syncs": syncs})
 
 
 def unwrap_optimizers(given: Any, scaler: Any) -> tuple[list[Optimizer], Any]:

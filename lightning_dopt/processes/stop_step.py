@@ -83,7 +83,7 @@ class StepAgreement:
         while not self._store.check(keys):  # a blocking read would keep other threads from the store
             if time.monotonic() > deadline:
                 raise SyncError(
-                    f"rank {self._rank} stops after SIGTERM, but other ranks do not answer; nothing is saved"
+                    f"rank {self._rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
                 )
             time.sleep(0.05)
         return max(int(self._store.get(key)) for key in keys)

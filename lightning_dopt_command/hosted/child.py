@@ -60,6 +60,10 @@ class Child:
         else:
             guard.signal_group(self._process.pid, number)
 
+    def kill(self) -> None:
+        """Kill all its processes."""
+        guard.kill(self._process.pid)
+
     async def status(self) -> int:
         """Wait for the first process, and return its exit status as a shell has it."""
         while (code := self._process.poll()) is None:

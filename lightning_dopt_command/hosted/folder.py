@@ -10,6 +10,8 @@
     restart/        the checkpoint from which a restarted command resumes
     runs/<n>/       own/ and restart/ of the n-th fit, from the second on
     own/            the training process's own copy of the model
+    copied/         own/, restart/ and runs/ of the machine from which this folder was copied
+    ranks/          with fixed ranks: see :mod:`lightning_dopt_command.relay.layout`
     identity.pem    of a host: its key, certificate and secret
     invitation      of a host: the word for the other machines
     objects/        of a host: the run
@@ -21,6 +23,7 @@ import fcntl
 import os
 import re
 import secrets
+import shutil
 import socket
 import time
 from contextlib import ExitStack, suppress
@@ -28,7 +31,8 @@ from pathlib import Path
 
 from lightning_dopt_command import atomic
 from lightning_dopt_command.errors import as_refusal
-from lightning_dopt_command.store import places, progress
+from lightning_dopt_command.relay import layout
+from lightning_dopt_command.store import latest, places, progress, series
 
 STARTING = ".starting"
 _LONGEST_NAME = 80
@@ -65,6 +69,7 @@ class Folder:
         with ExitStack() as undo:
             undo.callback(os.close, self.lock)
             self._take_lock()
+            (self.path / layout.LAUNCHER).unlink(missing_ok=True)  # a killed launcher leaves it
             self.name = self._given_name or self._earlier_name() or _new_name()
             undo.pop_all()
         return self
@@ -77,10 +82,26 @@ class Folder:
         """The name under which a host lists this machine's launcher, which is there also before and between fits."""
         return self.name[: _LONGEST_NAME - len(STARTING)] + STARTING
 
+    @property
+    def has_given_name(self) -> bool:
+        """Whether the user has chosen the name."""
+        return self._given_name is not None
+
+    def become_new_machine(self) -> None:
+        """Take a new name, and set aside the state of the machine with the old one, so that no work counts twice."""
+        self.name = _new_name()
+        aside = self.path / "copied"
+        shutil.rmtree(aside, ignore_errors=True)
+        for name in (places.OWN, "restart", series.RUNS, progress.UNFINISHED):
+            if (self.path / name).exists():
+                aside.mkdir(exist_ok=True)
+                (self.path / name).rename(aside / name)
+
     def begin_command(self) -> None:
         """Remove what an earlier start of the command has told the launcher."""
         self.joined.unlink(missing_ok=True)
         (self.path / progress.FILE).unlink(missing_ok=True)
+        (self.path / latest.FILE).unlink(missing_ok=True)
 
     def end_command(self, status: int) -> None:
         """Note whether the same command has work left, for which it must pass through its finished fits."""

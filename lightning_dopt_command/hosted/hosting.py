@@ -11,6 +11,9 @@ from lightning_dopt_command.hosted import addresses, host_end
 from lightning_dopt_command.hosted.folder import STARTING, Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import HostOptions
+from lightning_dopt_command.relay import layout, messages
+from lightning_dopt_command.relay.roster import Roster
+from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.store import log, places
 from lightning_dopt_command.store.host import needs, repair, server
 
@@ -44,7 +47,10 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     else:
         (folder.path / MACHINES).unlink(missing_ok=True)
     host_end.withdraw(folder)
-    service = server.Host(folder.path, options.port, options.bind, name=folder.name)
+    roster = Roster(folder.path / layout.MACHINES, options.machines, folder.name if options.command else "")
+    switchboard = Switchboard(roster, folder.name, launcher.word)
+    routes = {("GET", messages.PATH): switchboard.answer}
+    service = server.Host(folder.path, options.port, options.bind, name=folder.name, routes=routes)
     service.start()
     announcing = asyncio.ensure_future(needs.announce(folder.path, folder.name, budget, launcher.say))
     try:
@@ -54,14 +60,18 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         if not options.command:
             await launcher.stopped.wait()
             return 0
-        status = await launcher.train(place)
+        async with launcher.connected(place):
+            status = await launcher.train(place)
         progress = folder.progress()
-        # After a signal or a crash the others train alone, until the host is back.
-        if launcher.stopped.is_set() or (status and progress.stage == "training"):
+        # After a signal the others train alone or wait, until the host is back.
+        if launcher.stopped.is_set():
             return status
+        roster.is_closed = True
         await host_end.announce(place, progress.fits)
         if progress.fits:
-            await _linger(service, folder, launcher)
+            await _linger(
+                service, switchboard, folder, launcher, has_failed=bool(status) and progress.stage == "training"
+            )
         else:
             await _let_others_notice(service, folder, launcher)
         return status
@@ -94,23 +104,33 @@ async def _let_others_notice(service: server.Host, folder: Folder, launcher: Lau
         await launcher.pause(0.2)
 
 
-async def _linger(service: server.Host, folder: Folder, launcher: Launcher) -> None:
+async def _linger(
+    service: server.Host, switchboard: Switchboard, folder: Folder, launcher: Launcher, has_failed: bool
+) -> None:
     """Keep serving for the machines that have not finished; they need the last rounds."""
     told = False
     while not launcher.stopped.is_set():
         silences = {name: seconds for name, seconds in service.visitors().items() if name != folder.name}
+        view = switchboard.view
+        silences |= {name: 0.0 for name in view.present if name != folder.name}
         if not silences:
             if told:
                 launcher.say("the other machines have finished")
             return
         names = ", ".join(sorted({name.removesuffix(STARTING) for name in silences}))
-        if min(silences.values()) >= LINGER_SECONDS:
+        awake = {name.removesuffix(STARTING) for name, seconds in silences.items() if seconds < LINGER_SECONDS}
+        if awake and awake <= set(view.hung):
+            hung = ", ".join(sorted(awake))
+            launcher.say(f"training on {hung} hangs, so the host is shutting down; run `dopt host` to serve again")
+            return
+        if not awake:
             launcher.say(
                 f"no sign of {names} for {LINGER_SECONDS:g} s, so the host is shutting down; run `dopt host` to serve again"
             )
             return
         if not told:
-            limit = f"or after {LINGER_SECONDS:g} s of silence; Ctrl-C stops it now"
-            launcher.say(f"this machine has finished, and still serves {names}; it stops when they finish, {limit}")
+            limit = f"or after {LINGER_SECONDS:g} s without progress; Ctrl-C stops it now"
+            own = "no longer trains" if has_failed else "has finished"
+            launcher.say(f"this machine {own}, and still serves {names}; it stops when they finish, {limit}")
             told = True
         await launcher.pause(0.2)

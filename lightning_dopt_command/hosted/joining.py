@@ -10,10 +10,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.hosted import host_end
+from lightning_dopt_command.hosted import door, host_end
+from lightning_dopt_command.hosted.child import TICK
 from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import JoinOptions
+from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import log, places, stores
 from lightning_dopt_command.store.host import invitation
 
@@ -62,30 +64,63 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
     if place.invitation is None:
         folder.remember(place, hosts=False)
         return await launcher.train(place)
-    # A command takes long to reach each of its fits. A host that finishes meanwhile must know of this machine, and wait.
-    store = place.open(name=folder.starting_name)
-    try:
-        checked = asyncio.ensure_future(_await_host(store, folder, launcher))
-        stopped = asyncio.ensure_future(launcher.stopped.wait())
-        await asyncio.wait([checked, stopped], return_when=asyncio.FIRST_COMPLETED)
-        if not checked.done():
-            checked.cancel()
-            return launcher.signal_status
-        checked.result()
-        folder.remember(place, hosts=False)
-        following = asyncio.ensure_future(host_end.follow(store, folder, launcher))
-        try:
-            status = await launcher.train(place)
-        finally:
-            following.cancel()
-    finally:
-        await store.close()
+    async with launcher.connected(place) as uplink:
+        while True:
+            checked = asyncio.ensure_future(_enter(place, uplink, folder, launcher))
+            stopped = asyncio.ensure_future(launcher.stopped.wait())
+            await asyncio.wait([checked, stopped], return_when=asyncio.FIRST_COMPLETED)
+            if not checked.done():
+                checked.cancel()
+                return launcher.signal_status
+            status = await _train(place, folder, launcher, is_reached=checked.result())
+            # A command that has begun without the host may learn only later that its name is taken.
+            if launcher.stopped.is_set() or not launcher.has_taken_name:
+                break
     await _say_goodbye(place, folder.name)
     return status
 
 
-async def _await_host(store: stores.Store, folder: Folder, launcher: Launcher) -> None:
-    """Return when the host has let this machine in."""
+async def _train(place: places.RunPlace, folder: Folder, launcher: Launcher, is_reached: bool) -> int:
+    folder.remember(place, hosts=False)
+    # A command takes long to reach each of its fits. A host that finishes meanwhile must know of this machine, and wait.
+    presence = place.open(name=folder.starting_name)
+    if is_reached:
+        await _problem(presence)
+        launcher.say(f"reached {place.url}; this machine is {folder.name}")
+    following = asyncio.ensure_future(host_end.follow(presence, folder, launcher))
+    try:
+        return await launcher.train(place)
+    finally:
+        following.cancel()
+        await presence.close()
+
+
+async def _enter(place: places.RunPlace, uplink: Uplink, folder: Folder, launcher: Launcher) -> bool:
+    """Return true when the host has accepted this machine's name and release, or false to begin without the host."""
+    store = place.open()
+    try:
+        while await _await_host(store, folder, launcher, may_give_up=_has_own_copy(place, folder)):
+            if launcher.has_taken_name:
+                door.take_other_name(uplink, folder, launcher.say)
+            if uplink.is_connected or uplink.has_old_host:
+                door.check_release(uplink, launcher.say)
+                return True
+            await asyncio.sleep(TICK)
+    finally:
+        await store.close()
+    return False
+
+
+def _has_own_copy(place: places.RunPlace, folder: Folder) -> bool:
+    """Return whether this machine has a copy of the run of this very host, whatever address that has now."""
+    if places.own_copy(folder.path) is None or place.invitation is None:
+        return False
+    earlier = places.locate(str(folder.path)).invitation
+    return earlier is not None and earlier.fingerprint == place.invitation.fingerprint
+
+
+async def _await_host(store: stores.Store, folder: Folder, launcher: Launcher, may_give_up: bool) -> bool:
+    """Wait for the host, and return whether it has answered."""
     began = time.monotonic()
     due = PATIENCE
     while (problem := await _problem(store)) is not None:
@@ -98,9 +133,12 @@ async def _await_host(store: stores.Store, folder: Folder, launcher: Launcher) -
                 launcher.say(
                     f"if the host is lost for good, `dopt host --dir {typed} -- ...` continues from this machine's own copy"
                 )
+            if may_give_up:
+                launcher.say("the command starts from this machine's own copy, and trains alone until the host answers")
+                return False
             due = waited + REMIND_SECONDS
         await asyncio.sleep(min(0.2 + waited / 4, 5.0))
-    launcher.say(f"reached {store.url}; this machine is {folder.name}")
+    return True
 
 
 async def _problem(store: stores.Store) -> str | None:

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import signal
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
+from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted.child import Child
 from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.options import LauncherOptions
-from lightning_dopt_command.store import places
+from lightning_dopt_command.hosted.rank_requests import answering
+from lightning_dopt_command.hosted.ranks import Command, FixedRanks
+from lightning_dopt_command.hosted.steps import Hang, Restarts
+from lightning_dopt_command.relay.tasks import Tasks
+from lightning_dopt_command.relay.uplink import Uplink
+from lightning_dopt_command.store import latest, places
 from lightning_dopt_command.store.host import invitation
 
 GRACE = 120.0
@@ -19,6 +27,9 @@ GRACE = 120.0
 GRACE_AFTER_CRASH = 10.0
 JOIN_SECONDS = 300.0
 """Time after which the user is told that the command has not joined the run. It may still be loading."""
+HUNG_SECONDS = 120.0
+"""Time without a step after which a host that has finished no longer waits for a command that hangs."""
+_LOOK_SECONDS = 0.5
 _STOPPED = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a command that was asked to end."""
 
@@ -38,6 +49,11 @@ class Launcher:
         self._options = options
         self._started = time.time()
         self._child: Child | None = None
+        self._uplink: Uplink | None = None
+        self._ranks: FixedRanks | None = None
+        self._restarts = Restarts(options.restarts)
+        self.word = secrets.token_hex(8)
+        """Tells this launcher from another with the same name."""
         self._signal = 0
         self._has_given_up = False
         self.stopped = asyncio.Event()
@@ -78,34 +94,70 @@ class Launcher:
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self.stopped.wait(), seconds)
 
+    @asynccontextmanager
+    async def connected(self, place: places.RunPlace) -> AsyncIterator[Uplink]:
+        """Within the block, stay connected to a host, and let the command's ranks reach those of other machines."""
+        assert place.invitation is not None
+        self._uplink = Uplink(place.invitation, self._folder.name, self.word)
+        self._ranks = FixedRanks(place, self._uplink, self._folder, self.say)
+        tasks = Tasks()
+        tasks.start(self._uplink.run())
+        try:
+            async with answering(self._ranks, self._folder):
+                yield self._uplink
+        finally:
+            await tasks.cancel()
+
     async def train(self, place: places.RunPlace) -> int:
         """Run the command until it ends for good, and return its exit status."""
-        allowed = self._options.restarts
-        restarts = 0
         while not self.stopped.is_set():
             self._folder.begin_command()
+            if self._ranks is not None:
+                self._ranks.begin_command(f"{place.url} {self._folder.name} {self._started!r}")
             status = await self._run(self._environment(place))
             if self._has_given_up:
                 status = 1
             self._folder.end_command(status)
-            if self.stopped.is_set() or status in _STOPPED:
+            if self._ranks is not None:
+                await self._ranks.end_command(status, self.stopped)
+            if self.stopped.is_set() or self.has_taken_name:
                 return status
-            if not self._folder.joined.exists():
-                self._say_never_joined(status)
-                return status or 1
-            if status == 0:
-                return status
-            progress = self._folder.progress()
-            if progress.stage != "training":
-                when = "on a refusal in" if progress.stage == "refused" else "after"
-                self.say(f"the command has {_how(status)} {when} fit {progress.fits}, and will not be restarted")
-                return status
-            if restarts == allowed:
-                self.say(f"the command has {_how(status)}, and will not be restarted (--restarts {allowed})")
-                return status
-            restarts += 1
-            self.say(f"the command has {_how(status)}; starting it again ({restarts} of {allowed})")
+            if not self._starts_again(status):
+                return status if self._folder.joined.exists() else status or 1
         return self.signal_status
+
+    @property
+    def has_taken_name(self) -> bool:
+        """Whether the host has said that another machine has this one's name."""
+        return self._uplink is not None and self._uplink.taken_name == self._folder.name
+
+    def _starts_again(self, status: int) -> bool:
+        """Decide whether a command that has ended is restarted, and say why."""
+        command = Command() if self._ranks is None else self._ranks.command
+        progress = self._folder.progress()
+        restarts = self._restarts
+        reading = command.reading or latest.own(self._folder.path)
+        if reading is not None:
+            restarts.note_end(progress.fits, reading.step, reading.steps)
+        if command.cause:
+            self.say(f"{command.cause}; starting the command again, from the last checkpoint")
+            return True
+        if status in _STOPPED:
+            return False
+        if not self._folder.joined.exists():
+            self._say_never_joined(status, command)
+            return False
+        if status == 0:
+            return False
+        if progress.stage != "training":
+            when = "on a refusal in" if progress.stage == "refused" else "after"
+            self.say(f"the command has {_how(status)} {when} fit {progress.fits}, and will not be restarted")
+            return False
+        if not restarts.take():
+            self.say(f"the command has {_how(status)}, and will not be restarted (--restarts {restarts.allowed})")
+            return False
+        self.say(f"the command has {_how(status)}; starting it again ({restarts.used} of {restarts.allowed})")
+        return True
 
     def give_up(self, reason: str) -> None:
         """End a command that waits in vain."""
@@ -113,15 +165,21 @@ class Launcher:
         self._has_given_up = True
         self._stop(signal.SIGTERM)
 
-    def _say_never_joined(self, status: int) -> None:
+    def _say_never_joined(self, status: int, command: Command) -> None:
+        if command.lacks_machines:
+            self.say("the command's strategy has fixed ranks, so `dopt host` needs --machines N, with N at least 2")
         if status:
             self.say(f"the command has {_how(status)} before it joined the run, and will not be restarted")
         else:
-            self.say('the command has ended without joining the run: it must train with strategy="slow_link"')
+            self.say(
+                'the command has ended without joining the run: it must train with strategy="slow_link", '
+                "or another of lightning_dopt"
+            )
 
     def _say_if_not_joined(self) -> None:
-        if not self._folder.joined.exists():
-            advice = 'with any strategy other than "slow_link" it never will, and trains alone'
+        has_number = self._ranks is not None and self._ranks.command.number is not None
+        if not (self._folder.joined.exists() or has_number):
+            advice = "without a strategy of lightning_dopt it never will, and trains alone"
             self.say(f"the command has not joined the run after {JOIN_SECONDS:g} s; {advice}")
 
     def _environment(self, place: places.RunPlace) -> dict[str, str]:
@@ -141,7 +199,12 @@ class Launcher:
         with Child(self._options.command, environment, self._folder.lock) as child:
             self._child = child
             reminder = asyncio.get_running_loop().call_later(JOIN_SECONDS, self._say_if_not_joined)
+            watches = Tasks()
+            watches.start(self._watch_steps(child))
+            if self._ranks is not None:
+                watches.start(self._watch_ranks(self._ranks, child))
             status = await child.status()
+            await watches.cancel()
             reminder.cancel()
             grace = GRACE
             if self._signal in (signal.SIGTERM, signal.SIGHUP):
@@ -154,6 +217,31 @@ class Launcher:
                 await child.rest_ends(grace)
             self._child = None
         return status
+
+    async def _watch_ranks(self, ranks: FixedRanks, child: Child) -> None:
+        try:
+            await ranks.until_interrupted()
+        except RefusalError as error:
+            self.give_up(str(error))
+        child.kill()
+
+    async def _watch_steps(self, child: Child) -> None:
+        """Tell the user and the host of a command that hangs. End one that trains under the name of another machine."""
+        hang = Hang()
+        seconds = 0.0
+        limit = self._options.kill_hung
+        while not self.has_taken_name:
+            await asyncio.sleep(_LOOK_SECONDS)
+            was_hung = seconds > 0
+            seconds = hang.seconds(latest.own(self._folder.path), _LOOK_SECONDS)
+            if limit is not None and seconds >= 60 * limit:
+                self.say(f"the command has taken no step for {seconds:.0f} s, and is killed (--kill_hung {limit:g})")
+                break
+            if seconds and not was_hung:
+                self.say(f"the command has taken no step for {seconds:.0f} s, and seems to hang; see --kill_hung")
+            if self._uplink is not None and self._uplink.report.is_hung != (seconds >= HUNG_SECONDS):
+                self._uplink.tell(is_hung=seconds >= HUNG_SECONDS)
+        child.kill()
 
     def _stop(self, number: int) -> None:
         self._signal = number

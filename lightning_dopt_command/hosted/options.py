@@ -22,7 +22,8 @@ Open one encrypted port for a run, print the line with which other machines join
 
   dopt host -- python train.py
 
-The command trains with strategy="slow_link" on the devices of this machine. Without a command, this machine only serves.
+The command trains on the devices of this machine. With strategy="slow_link", machines come and go at any time. With other
+strategies of lightning_dopt they are fixed ranks, which need --machines. Without a command, this machine only serves.
 The same line continues the run after any stop, and the invitation stays valid.
 
 Exit status: that of the command; 2 for bad options, or if the folder or the port is in use."""
@@ -32,7 +33,7 @@ Train as one more machine of a run, from its start or at any later time. This ma
 
   dopt join INVITATION -- python train.py
 
-The command trains with strategy="slow_link" on the devices of this machine.
+The command trains on the devices of this machine, with the same strategy as the others.
 
 Exit status: that of the command; 2 for bad options, a folder in use, or an invitation that does not fit the host."""
 
@@ -46,6 +47,7 @@ class LauncherOptions:
     name: str | None
     address: str | None
     restarts: int
+    kill_hung: float | None
     allow_changes: bool
     local_fits: bool
 
@@ -74,8 +76,10 @@ class _LauncherParser(argparse.ArgumentParser):
         )
         self.add_argument("--dir", type=Path, default=FOLDER, help=f"this machine's folder (default {FOLDER})")
         self.add_argument("--name", help="this machine's name in the run (default: its host name with a random suffix)")
-        restarts = "how many times a crashed command is restarted (default 3)"
+        restarts = "how many times a crashed command is restarted without progress in between (default 3)"
         self.add_argument("--restarts", type=int, default=3, metavar="N", help=restarts)
+        hung = "kill and restart a command that has hung for so long (default: only say that it hangs)"
+        self.add_argument("--kill_hung", type=float, metavar="MINUTES", help=hung)
         changes = "continue the stored run although hyperparameters or the optimizer have changed"
         self.add_argument("--allow_changes", action="store_true", help=changes)
         local = "let fits with one of Lightning's own strategies train on this machine alone"
@@ -95,6 +99,8 @@ class _LauncherParser(argparse.ArgumentParser):
             raise RefusalError(f"put -- before the command; usage: {self.usage}")
         if given.restarts < 0:
             raise RefusalError(f"--restarts {given.restarts}: must be at least 0")
+        if given.kill_hung is not None and not given.kill_hung > 0:
+            raise RefusalError(f"--kill_hung {given.kill_hung:g}: must be more than 0")
         if given.name is not None and not log.NAME.fullmatch(given.name):
             raise RefusalError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
         if command and shutil.which(command[0]) is None:

@@ -32,6 +32,8 @@ def launchers(options: Options) -> tuple[list[list[str]], dict[str, str]]:
     port = options.open_ports[0] if options.open_ports else PORT
     word = invitation.Invitation(address(0), port, own.fingerprint, own.secret).word
     roles = [["host", "--port", str(port), "--address", address(0)]] + [["join"]] * (options.nodes - 1)
+    if options.machines > 1:
+        roles[0] += ["--machines", str(options.machines)]
     dopt = [sys.executable, "-m", "lightning_dopt_command"]
     command = [options.program, *options.command[1:]]
     lines = [[*dopt, *role, "--dir", str(folder), "--", *command] for role, folder in zip(roles, folders, strict=True)]

@@ -40,6 +40,7 @@ class Options:
     nodes: int
     per_node: int
     hosted: bool
+    machines: int
     mbit: float
     ms: float
     loss: float
@@ -102,6 +103,7 @@ def _parser() -> argparse.ArgumentParser:
     add("-n", "--nodes", type=count, default=2, metavar="N", help="number of nodes (default 2)")
     add("--per-node", "--per_node", type=count, default=1, metavar="K", help="ranks of each node (default 1)")
     add("--hosted", action="store_true", help="run the command under `dopt host` on node 0, `dopt join` on the others")
+    add("--machines", type=count, default=1, metavar="N", help="with --hosted, that option of `dopt host` (default 1)")
     # This abbreviation of --help would be ambiguous beside --hosted.
     add("--h", action="help", help=argparse.SUPPRESS)
     speed = "Mbit/s of each node's link, in each direction (default 0: no limit)"
@@ -148,6 +150,8 @@ def parse(words: Sequence[str]) -> Options:
         raise UsageError(f"{command[0]}: command not found")
     if given.report is not None and (given.report.is_dir() or not given.report.parent.is_dir()):
         raise UsageError(f"--report {given.report}: must be a file in a folder that exists")
+    if given.machines > (given.nodes if given.hosted else 1):
+        raise UsageError(f"--machines {given.machines}: needs --hosted, and at least as many --nodes")
     if given.hosted and given.per_node > 1:
         raise UsageError("--per-node: with --hosted each node runs the command once; give its Trainer the devices")
     if given.open_ports and not given.nat:

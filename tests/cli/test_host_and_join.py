@@ -176,7 +176,7 @@ def test_only_a_crash_after_joining_is_restarted(machines, script, words, status
 def test_a_command_that_trains_alone_is_reported_while_it_runs(machines):
     impatient = "import lightning_dopt_command.hosted.launcher as launcher; launcher.JOIN_SECONDS = 0"
     joiner = machines.join(".", *python("until('end')"), setting=impatient)
-    joiner.says('has not joined the run after 0 s; with any strategy other than "slow_link" it never will')
+    joiner.says("has not joined the run after 0 s; without a strategy of lightning_dopt it never will")
     Path("end").touch()
     assert joiner.status() == 1
     assert len(joiner.said.splitlines()) == 2

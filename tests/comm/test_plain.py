@@ -55,10 +55,13 @@ def test_no_module_unpickles_what_peers_send() -> None:
         for line in path.read_text().splitlines()
     )
     assert sorted(filter(calls.search, lines)) == [
-        # This writes a checkpoint.
+        # These write a checkpoint.
+        "Trainer.save_checkpoint(trainer, self._path, weights_only=False)",
         "Trainer.save_checkpoint(trainer, self.path, weights_only=False)",
         # This reads a file that the machine's own ModelCheckpoint has written.
         'return torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)',
+        # This reads the machine's own checkpoint, in order to send it without pickle.
+        'state = torch.load(whole_files.real(path), map_location="cpu", mmap=True, weights_only=False)',
     ]
 
 

@@ -38,7 +38,7 @@ from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_fa
 from lightning_dopt.sync.schedules import QSR
 
 
-def refuse_hosted_run(owner: str) -> None:
+def refuse_hosted_run(owner: str, advice: str = "") -> None:
     """Refuse a strategy that cannot join a run, in a command of ``dopt host`` or ``dopt join``.
 
     Raises:
@@ -47,7 +47,7 @@ def refuse_hosted_run(owner: str) -> None:
     if os.environ.get(LAUNCHER_FOLDER):
         raise RefusalError(
             f"{owner}: cannot join the run of `dopt host` or `dopt join`, so this machine would train alone; "
-            'use strategy="slow_link", or SiteStrategy(plan=...)'
+            f'{advice}use strategy="slow_link", or SiteStrategy(plan=...)'
         )
 
 

@@ -17,12 +17,13 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
-from lightning_dopt.comm import groups, outside, plain
+from lightning_dopt.comm import groups, outside, plain, relayed
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private
-from lightning_dopt.processes import devices, failure, rendezvous
+from lightning_dopt.processes import devices, failure, launched, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.watch import Watch
@@ -147,7 +148,29 @@ class BaseStrategy(RankFiles):
     def set_world_ranks(self) -> None:
         """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
         devices.refuse_devices(type(self).__name__, self.parallel_devices)
+        if not self._joins_hosted_runs and not self._why_not_relayed():
+            launched.take_place(self)
         super().set_world_ranks()  # type: ignore[misc]
+
+    def _why_not_relayed(self) -> str:
+        """Say why the ranks cannot span the machines of ``dopt host`` and ``dopt join``; nothing if they can."""
+        if self.tolerant:
+            return "on_lost_peer='continue' has no effect, since all fixed ranks restart if one fails"
+        return ""
+
+    def _enter_hosted_run(self) -> None:
+        """Under a launcher, connect to the ranks of the other machines. Refuse a fit that would train alone."""
+        name = type(self).__name__
+        is_fit = self._trainer.state.fn == TrainerFn.FITTING
+        if launched.has_place(self):
+            launched.connect(self, self.timeout)
+            if is_fit:
+                launched.add_callbacks(self._trainer)
+        elif relayed.is_active():
+            raise RefusalError(f"{name}: cannot follow a strategy with fixed ranks in the same hosted run")
+        elif is_fit and not self._joins_hosted_runs:
+            reason = self._why_not_relayed()
+            refuse_hosted_run(name, f"{reason}; " if reason else launched.why_no_place())
 
     @override
     def setup_environment(self) -> None:
@@ -157,8 +180,7 @@ class BaseStrategy(RankFiles):
             SyncError: not all processes came within ``timeout``, or they cannot reach each other's ports.
             ValueError: this is a fit under ``dopt host`` or ``dopt join``, and the strategy cannot join their run.
         """
-        if self._trainer.state.fn == TrainerFn.FITTING and not self._joins_hosted_runs:
-            refuse_hosted_run(type(self).__name__)
+        self._enter_hosted_run()
         failure.warn_of_stale_addresses()
         self.set_world_ranks()
         needs_gloo = self.root_device.type == "cpu" or getattr(self, "process_group_backend", None) == "gloo"
@@ -321,6 +343,8 @@ class BaseStrategy(RankFiles):
     @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks, unless all have agreed to stop."""
+        if launched.has_place(self):
+            launched.tell_failure(exception)
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)

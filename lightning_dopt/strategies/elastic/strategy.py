@@ -183,6 +183,10 @@ class ElasticStrategy(ReplicaStrategy):
         return {"num_replicas": self.workers, "rank": self.worker}
 
     @override
+    def _why_not_relayed(self) -> str:
+        return "its workers open ports of their own, and torchft unpickles what they send"
+
+    @override
     def set_world_ranks(self) -> None:
         """Also refuse more than one process per Trainer."""
         size = self.num_nodes * self.num_processes

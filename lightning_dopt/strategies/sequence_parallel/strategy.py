@@ -78,10 +78,10 @@ class SequenceParallelStrategy(ReplicaStrategy):
     @override
     def set_world_ranks(self) -> None:
         """Refuse a number of ranks that groups do not divide. Called when the Trainer is made."""
+        super().set_world_ranks()
         ranks = self.num_nodes * self.num_processes
         if ranks % self.size:
             raise RefusalError(f"{type(self).__name__}(size={self.size}): must divide the number of ranks, {ranks}")
-        super().set_world_ranks()
 
     @property
     @override

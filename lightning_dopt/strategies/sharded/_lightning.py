@@ -66,6 +66,11 @@ def is_accumulating(trainer: Any) -> bool:
     return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
+def save_whole_files(strategy: Any) -> None:
+    """Give a ``ModelParallelStrategy`` the option ``save_distributed_checkpoint=False``."""
+    strategy._save_distributed_checkpoint = False
+
+
 def split_over(strategy: Any, groups: int, size: int) -> None:
     """Let a ``ModelParallelStrategy`` make a mesh with ``size`` ranks along its axis ``"tensor_parallel"``."""
     strategy._data_parallel_size, strategy._tensor_parallel_size = groups, size

@@ -1,0 +1,13 @@
+"""``torch.distributed`` between the machines of ``dopt host`` and ``dopt join``.
+
+Gloo believes that all ranks are on its machine, and listens on loopback. It publishes that address in the ``store``, which
+replaces the addresses of other machines by ports of the launcher. :mod:`lightning_dopt_command.relay` carries them on.
+
+* ``connection`` creates the default process group.
+* ``encoding`` is the format of all data that would otherwise be pickled.
+* ``_private_gloo`` knows gloo's address record, and ``_private_torch`` changes how torch makes groups and sends objects.
+"""
+
+from lightning_dopt.comm.relayed.connection import Machine, connect, is_active, store, take_number
+
+__all__ = ["Machine", "connect", "is_active", "store", "take_number"]

@@ -1,0 +1,98 @@
+"""Fixed ranks under ``dopt host`` and ``dopt join``: their place among the machines, and what they tell the launcher."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from datetime import timedelta
+from importlib import import_module
+from typing import Any
+
+import torch.distributed as dist
+from typing_extensions import override
+
+from lightning_dopt.comm import SyncError, relayed
+from lightning_dopt.errors import Refusal, RefusalError
+from lightning_dopt.lightning import SIGTERMException, _private, fabric  # type: ignore[attr-defined]
+from lightning_dopt_command.relay import client
+from lightning_dopt_command.store.progress import Stage
+
+
+class HostedEnvironment(fabric.plugins.environments.LightningEnvironment):  # type: ignore[name-defined]
+    """Lightning's usual environment, with the node rank that the host has given this machine."""
+
+    def __init__(self, machine: relayed.Machine) -> None:
+        super().__init__()
+        self.machine = machine
+
+    @override
+    def node_rank(self) -> int:
+        return self.machine.number
+
+
+def has_place(strategy: Any) -> bool:
+    """Return whether a strategy of Lightning or Fabric spans the machines of a hosted run."""
+    return isinstance(getattr(strategy, "cluster_environment", None), HostedEnvironment)
+
+
+def take_place(strategy: Any) -> None:
+    """Give a strategy the machines of the hosted run as its nodes, if there is one with ``--machines``.
+
+    Raises:
+        ValueError: its options contradict that.
+    """
+    machine = strategy.cluster_environment.machine if has_place(strategy) else relayed.take_number()
+    if machine is None:
+        return
+    if strategy.num_nodes not in (1, machine.count):
+        raise RefusalError(
+            f"num_nodes={strategy.num_nodes}: the host has --machines {machine.count}; leave num_nodes out"
+        )
+    if strategy.process_group_backend not in (None, "gloo"):
+        raise RefusalError(
+            f"process_group_backend={strategy.process_group_backend!r}: leave it out under `dopt host` and `dopt join`, "
+            "which use gloo between machines and NCCL within one"
+        )
+    strategy.num_nodes = machine.count
+    _private.set_backend(strategy, "gloo")
+    if not has_place(strategy):
+        strategy.cluster_environment = HostedEnvironment(machine)
+
+
+def connect(strategy: Any, timeout: timedelta) -> None:
+    """Connect the ranks of a strategy that :func:`has_place`. Collective."""
+    machine = strategy.cluster_environment.machine
+    name = type(strategy).__name__
+    relayed.connect(name, machine, strategy.local_rank, strategy.num_processes, strategy.root_device, timeout)
+
+
+def add_callbacks(trainer: Any) -> None:
+    """Give a fit its restarts and readings. Callbacks build on the strategies, so they are imported only now."""
+    import_module("lightning_dopt.callbacks.hosted_ranks").add_callbacks(trainer)
+
+
+def why_no_place() -> str:
+    """Say what fixed ranks lack under a launcher, as the beginning of an advice."""
+    if not client.has_launcher():
+        return ""
+    if dist.is_initialized():
+        return "fixed ranks need a script that has made no process group before, and `dopt host --machines N`; or "
+    return "start `dopt host` with --machines N, the number of machines that train; or "
+
+
+def count_fit() -> int:
+    """Return the number of the fit that begins, among those of the command. All ranks call this."""
+    with closing(relayed.store("fits")) as store:
+        return store.add(str(dist.get_rank()), 1)
+
+
+def tell_stage(stage: Stage, fit: int) -> None:
+    """Tell the launcher how far a fit has come. It restarts a command that fails in training."""
+    client.ask("stage", stage=stage, fits=fit - (stage == "starting"))
+
+
+def tell_failure(error: BaseException) -> None:
+    """Tell the launcher whether an error follows from the end of another rank, and whether a restart would repeat it."""
+    follows = isinstance(error, SyncError | SIGTERMException) or _private.is_lost_connection(error)
+    is_refusal = isinstance(error, Refusal) and not isinstance(error, OSError | SyncError)
+    with suppress(OSError):  # it must not hide the error
+        client.ask("failure", is_own=is_refusal or not follows, is_refusal=is_refusal)

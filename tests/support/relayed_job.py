@@ -1,0 +1,173 @@
+"""A user's script for ``relayed_ranks.py``: it trains with each strategy of its options, and writes ``result.json``."""
+
+import hashlib
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import torch
+import torch.distributed as dist
+from lightning.fabric import Fabric
+from lightning.pytorch import Callback, LightningModule, Trainer
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import lightning_dopt as dopt
+from lightning_dopt.processes import pauses
+from lightning_dopt_command.relay import client
+
+given = {"steps": 6, "nodes": 1, "devices": 1, "accelerator": "cpu", "lr": 0.05} | json.loads(sys.argv[1])
+result = {}
+if given["accelerator"] == "far":
+    import tests.support.pretended_gpu  # noqa: F401
+if "faults" in given:
+    # The run saves as often as it can, and looks for `dopt stop` after each step.
+    pauses.SHORTEST = pauses.USUAL = pauses._LOOK_SECONDS = 0.0
+    pauses.COST = 1e9
+
+
+def network():
+    return nn.Sequential(*(nn.Sequential(nn.Linear(24, 24), nn.Tanh()) for _ in range(3)))
+
+
+def loader():
+    inputs = torch.randn(120, 24)
+    return DataLoader(TensorDataset(inputs, inputs.roll(1, 1).tanh()), 12, shuffle=True)
+
+
+class Regression(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.model = network()
+
+    def training_step(self, batch):
+        return nn.functional.mse_loss(self.model(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        is_plain = isinstance(self.trainer.strategy, dopt.ZerothOrderStrategy)
+        return torch.optim.SGD(self.parameters(), given["lr"], momentum=0.0 if is_plain else 0.5)
+
+
+class TwoLevels(dopt.BilevelModule):
+    lower_lr = upper_lr = 0.1
+
+    def __init__(self):
+        super().__init__()
+        self.model = network()
+        self.decay = nn.Parameter(torch.zeros(()))
+
+    def upper_parameters(self):
+        return [self.decay]
+
+    def upper_loss(self, batch):
+        return nn.functional.mse_loss(self.model(batch[0]), batch[1])
+
+    def lower_loss(self, batch):
+        return self.upper_loss(batch) + self.decay.exp() * self.model[0][0].weight.square().mean()
+
+
+def before_step(name, step):
+    """Note the step, and have the fault that is planned for it, once."""
+    with open("steps", "a") as file:
+        print(name, step, file=file)
+    fault = given.get("faults", {}).get(f"{name} {step}")
+    if fault is None or Path(f"{name} {step}").exists():
+        return
+    Path(f"{name} {step}").touch()
+    print("fault:", fault, flush=True)
+    if fault == "error":
+        raise RuntimeError("a passing error")
+    if fault == "kill":
+        os.kill(os.getpid(), 9)
+    while not (client.ask("is_stopped") or Path("continue").exists()):
+        time.sleep(0.05)
+
+
+class Observer(Callback):
+    def __init__(self, name):
+        self.name = name
+
+    def on_train_batch_start(self, trainer, *_):
+        before_step(self.name, trainer.global_step)
+        if given.get("backends"):
+            groups = dist.distributed_c10d._world.pg_group_ranks
+            result[f"{self.name} backends"] = [[list(ranks), dist.get_backend(g)] for g, ranks in groups.items()]
+
+
+def fit(name):
+    module, data = Regression(), loader()
+    if name == "sparkle":
+        module, data = TwoLevels(), {"lower": data, "upper": loader()}
+    made = {
+        "powersgd": lambda: dopt.ReplicaStrategy(dopt.plans.powersgd(2)),
+        "diloco": lambda: dopt.ReplicaStrategy(dopt.plans.diloco(3, within=given["devices"])),
+    }
+    Trainer(
+        strategy=made[name]() if name in made else name,
+        accelerator=given["accelerator"],
+        devices=given["devices"],
+        num_nodes=given["nodes"],
+        max_steps=given["steps"],
+        callbacks=[Observer(name)],
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(module, data)
+    return module
+
+
+def plain_loop(name):
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), given["lr"], momentum=0.5)
+    with dopt.attach(model, optimizer, "gossip") as run:
+        torch.manual_seed(run.global_rank)
+        run.resume("loop.ckpt")
+        for step in run.steps(given["steps"]):
+            before_step(name, step)
+            model(torch.randn(4, 24)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return model
+
+
+def fabric_loop(name):
+    strategy = dopt.FabricStrategy("gossip")
+    fabric = Fabric(accelerator="cpu", devices=1, num_nodes=given["nodes"], strategy=strategy)
+    fabric.launch()
+    model = network()
+    model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), given["lr"]))
+    for inputs, targets in fabric.setup_dataloaders(loader()):
+        fabric.backward(nn.functional.mse_loss(model(inputs), targets))
+        optimizer.step()
+        optimizer.zero_grad()
+    strategy.run.finish()
+    return model
+
+
+def inspect_process():
+    result["listens"] = sorted({c.laddr.ip for c in psutil.Process().net_connections() if c.status == "LISTEN"})
+    result["gathered"] = [None] * dist.get_world_size()
+    dist.all_gather_object(result["gathered"], {"rank": dist.get_rank()})
+    try:
+        dist.all_gather_object([None] * dist.get_world_size(), nn.Tanh())
+    except TypeError as error:
+        result["object"] = str(error)
+    try:
+        Trainer(strategy="gossip", devices=1, logger=False).fit(Regression(), loader(), ckpt_path="dopt_run/objects/x")
+    except ValueError as error:
+        result["checkpoint"] = str(error)
+
+
+for name in given["strategies"]:
+    torch.manual_seed(0)
+    trained = {"attach": plain_loop, "fabric": fabric_loop}.get(name, fit)(name)
+    weights = [each.to_local() if hasattr(each, "to_local") else each for each in trained.parameters()]
+    result[name] = hashlib.sha256(b"".join(each.detach().cpu().numpy().tobytes() for each in weights)).hexdigest()
+if given.get("inspects"):
+    inspect_process()
+if dist.get_rank() % given["devices"] == 0:
+    Path("result.json").write_text(json.dumps(result | {"rank": dist.get_rank()}))
