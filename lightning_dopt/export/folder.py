@@ -20,6 +20,7 @@ from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.sites.model import may_be_run, read_model
+from lightning_dopt_command.relay import layout
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.places import own_copy
 from lightning_dopt_command.store.status import NoRunError
@@ -138,6 +139,7 @@ def _read(
     path: str, trust: bool, start: Callable[[], nn.Module] | None, options: Mapping[str, Any] | None, step: int | None
 ) -> dict[str, Any]:
     """Read a checkpoint, or the model of a run of sites in the same form."""
+    path = layout.checkpoint_of(path)
     address, number = series.split(path)
     if not may_be_run(address):
         if number is not None:

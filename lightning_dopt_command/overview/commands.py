@@ -11,6 +11,7 @@ from typing import NoReturn
 
 from lightning_dopt_command.errors import BadInputError, RefusalError, as_refusal, is_for_user
 from lightning_dopt_command.overview import sources
+from lightning_dopt_command.overview.ranks import RankedRun
 from lightning_dopt_command.overview.terminal import as_text
 from lightning_dopt_command.store import credentials, kept, log, places, series, status, stopping
 
@@ -106,6 +107,12 @@ async def _status(given: argparse.Namespace) -> str:
 
 async def _stop(given: argparse.Namespace) -> str:
     address = series.address_of(given.url, given.run)
+    ranked = RankedRun(address)
+    try:
+        if line := await ranked.stop(given.undo):
+            return line
+    finally:
+        await ranked.close()
     client, _ = await status.connect(address, credentials.parse_options(given.store_options))
     try:
         if given.undo:

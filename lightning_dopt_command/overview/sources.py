@@ -15,6 +15,7 @@ from typing import Any
 from lightning_dopt_command import readings
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.overview.facts import Overview, overview_of
+from lightning_dopt_command.overview.ranks import RankedRun
 from lightning_dopt_command.store import client, log, places, series, status
 
 RUN_HELP = f"a folder with logs of `dopt fit`, such as runs/llm_finetune; {status.RUN_HELP}"
@@ -83,6 +84,7 @@ class Stored:
         self._connection: tuple[client.Client, dict[str, Any]] | None = None
         self._readings: dict[str, readings.Reading | None] = {}
         """By key; ``None`` for damaged ones."""
+        self._ranked = RankedRun(self._address)
 
     async def connect(self) -> tuple[client.Client, dict[str, Any]]:
         """Return the client and the run's manifest.
@@ -99,6 +101,8 @@ class Stored:
         """Return the present overview; see :meth:`connect` for the errors."""
         if self._connection is None and (own := await self._own_last_report()) is not None:
             return own
+        if self._connection is None and (ranked := await self._ranked.read(self.name)) is not None:
+            return ranked
         try:
             reader, _ = await self.connect()
         except status.NoRunError:
@@ -168,6 +172,7 @@ class Stored:
 
     async def close(self) -> None:
         """Release the connections."""
+        await self._ranked.close()
         connection, self._connection = self._connection, None
         if connection is not None:
             reader, _ = connection
