@@ -13,7 +13,8 @@ from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.errors import RefusalError
 
 from .balance import balanced, measured_times, parameter_counts
-from .families import BlockStage, Family, family_of, family_units
+from .families import BlockStage, Family, block_stages, family_of, family_units, is_custom
+from .family_check import check_family
 from .stage import SequentialStage, Stage, Unit
 from .tied import check_buffers
 from .trace import trace, units_of
@@ -41,7 +42,7 @@ def cut(
 
     * ``"sequential"``: an ``nn.Sequential`` without hooks. Nested ones are cut, too.
     * ``"blocks"``: a model of a known :class:`~.Family`, which has a list of blocks with modules before
-      and after it: LLaMA and GPT-2 of Hugging Face, and classes passed to ``register_family``.
+      and after it: Llama, Qwen, Mistral, Phi-3, Gemma and GPT-2 of Hugging Face, and classes passed to ``register_family``.
     * ``"trace"``: all other models. The model's forward is traced with ``torch.fx``. Modules that contain no cut stay whole.
       Skip connections that cross a cut are packed into one tensor together with the activation.
 
@@ -109,14 +110,17 @@ def _plan(
     family = family_of(model) if kind == "blocks" else None
     if family is not None:
         units = family_units(model, family)
-        return units, lambda starts: _block_stages(model, family, units, starts)
+        return units, lambda starts: _checked_stages(model, family, starts, example)
     graph = trace(model, [name for name in at or () if isinstance(name, str)])
     return units_of(model, graph), lambda starts: split(model, graph, starts, example)
 
 
-def _block_stages(model: nn.Module, family: Family, units: list[Unit], starts: Sequence[int]) -> list[BlockStage]:
-    bounds = pairwise([0, *starts, len(units)])
-    return [BlockStage(model, family, units, [name for name, _ in units[a:b]]) for a, b in bounds]
+def _checked_stages(
+    model: nn.Module, family: Family, starts: Sequence[int], example: Tensor | None
+) -> list[BlockStage]:
+    if starts and is_custom(model):
+        check_family(model, family, starts, example)
+    return block_stages(model, family, starts)
 
 
 def _open(module: nn.Module) -> bool:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from functools import partial
 from importlib import import_module
+from itertools import pairwise
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from .stage import Stage, Unit
 
@@ -51,9 +54,18 @@ def _with_hidden_state(hidden: Tensor) -> Any:
     return import_module("transformers.modeling_outputs").BaseModelOutputWithPast(last_hidden_state=hidden)
 
 
-_FAMILIES: dict[str, Family] = {
-    "transformers.LlamaForCausalLM": Family(
-        "model.layers", ("model.embed_tokens",), ("model.norm", "lm_head"), {"use_cache": False}, _with_logits
+_LLAMA = Family("model.layers", ("model.embed_tokens",), ("model.norm", "lm_head"), {"use_cache": False}, _with_logits)
+_LIKE_LLAMA = ("Llama", "Qwen2", "Qwen3", "Mistral", "Phi3", "Gemma2", "Gemma3")
+_BUILT_IN: dict[str, Family] = {
+    **{f"transformers.{name}ForCausalLM": _LLAMA for name in _LIKE_LLAMA},
+    "transformers.Gemma3ForConditionalGeneration": Family(
+        "model.language_model.layers",
+        ("model.language_model.embed_tokens",),
+        ("model.language_model.norm", "lm_head"),
+        {"use_cache": False},
+        _with_logits,
+        added=("model.vision_tower", "model.multi_modal_projector"),
+        hidden="inputs_embeds",
     ),
     "transformers.LlamaModel": Family("layers", ("embed_tokens",), ("norm",), {"use_cache": False}, _with_hidden_state),
     "transformers.GPT2LMHeadModel": Family(
@@ -66,16 +78,39 @@ _FAMILIES: dict[str, Family] = {
         hidden="inputs_embeds",
     ),
 }
+_FAMILIES = dict(_BUILT_IN)
 
 
 def register_family(kind: type[nn.Module], family: Family) -> None:
-    """Register where models of this class, and of its subclasses, have their blocks, for :func:`~.cut`."""
+    """Register where models of this class, and of its subclasses, have their blocks, for :func:`~.cut`.
+
+    Each cut is then compared with the uncut model, and refused if their outputs differ.
+    """
     _FAMILIES[_key(kind)] = family
 
 
 def family_of(model: nn.Module) -> Family | None:
     """The family of a model, or ``None`` if it is not registered."""
     return next((_FAMILIES[_key(kind)] for kind in type(model).__mro__ if _key(kind) in _FAMILIES), None)
+
+
+def is_custom(model: nn.Module) -> bool:
+    """Check for a model with a family that the user has registered."""
+    key = next(key for key in map(_key, type(model).__mro__) if key in _FAMILIES)
+    return _FAMILIES[key] is not _BUILT_IN.get(key) and not key.startswith("lightning_dopt.")
+
+
+def is_of_transformers(model: nn.Module) -> bool:
+    """Check for a model of ``transformers``, without importing it."""
+    return "transformers.PreTrainedModel" in map(_key, type(model).__mro__)
+
+
+def block_stages(model: nn.Module, family: Family, starts: Sequence[int]) -> list[BlockStage]:
+    """Cut a model before the units with these indices."""
+    units = family_units(model, family)
+    kind = _NumberedStage if is_of_transformers(model) else BlockStage
+    bounds = pairwise([0, *starts, len(units)])
+    return [kind(model, family, units, [name for name, _ in units[a:b]]) for a, b in bounds]
 
 
 def family_units(model: nn.Module, family: Family) -> list[Unit]:
@@ -118,6 +153,61 @@ class BlockStage(Stage):
     def model_name(self, name: str) -> str:
         """Strip ``"model."``, the attribute that holds the model in this stage."""
         return name.partition(".")[2]
+
+
+class _NumberedStage(BlockStage):
+    """A stage of a model of ``transformers``, with stand-ins for the units of other stages.
+
+    These models choose masks by the number of a block, so each block keeps its place. They also scale embeddings and cap logits
+    outside of any module. So the hidden state enters right at the first unit, and leaves at the first unit of the next stage.
+    """
+
+    def __init__(self, model: nn.Module, family: Family, units: Sequence[Unit], names: Sequence[str]) -> None:
+        super().__init__(model, family, units, names)
+        _put(self.model, family.blocks, _shallow(model.get_submodule(family.blocks)))
+        for name, unit in units:
+            if name not in names:
+                _put(self.model, name, _StandIn(unit, _leave))
+        order = [name for name, _ in units]
+        self._earlier = order[: order.index(names[0])]
+
+    @override
+    def forward(self, x: Tensor) -> Tensor:
+        replaced = {name: self.model.get_submodule(name) for name in (*self._earlier, self.names[0])}
+        first = replaced[self.names[0]]
+        for name in self._earlier:
+            _put(self.model, name, _StandIn(replaced[name], lambda *args, **kwargs: x))
+        if self._earlier:
+            _put(self.model, self.names[0], _StandIn(first, partial(_enter, first, x)))
+        try:
+            return super().forward(x)
+        except _EndOfStage as end:
+            return end.args[0]
+        finally:
+            for name, module in replaced.items():
+                _put(self.model, name, module)
+
+
+class _EndOfStage(BaseException):
+    """Carries the hidden state out of a model's forward; ``except Exception`` in it does not catch this."""
+
+
+def _enter(unit: nn.Module, hidden: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+    kwargs.pop("hidden_states", None)
+    return unit(hidden, *args[1:], **kwargs)
+
+
+def _leave(hidden_states: Tensor, *args: Any, **kwargs: Any) -> None:
+    raise _EndOfStage(hidden_states)
+
+
+class _StandIn(nn.Module):
+    """Takes the place of a module, with its plain attributes, such as its mode and its kind of attention."""
+
+    def __init__(self, module: nn.Module, forward: Callable[..., Any]) -> None:
+        super().__init__()
+        plain = {name: value for name, value in vars(module).items() if isinstance(value, str | int | float)}
+        vars(self).update(plain, forward=forward)
 
 
 class _Zero(nn.Module):
