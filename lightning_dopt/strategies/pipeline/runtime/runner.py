@@ -18,11 +18,11 @@ from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.errors import RefusalError
 
 from .batches import cut_batch, samples
-from .checker import message_of
+from .checker import Message, message_of
 from .handover import take_gradients
-from .links import Link, Memory, MessageInfo, Plain, Spec
+from .links import Clapping, Direct, Link, Memory, MessageInfo, Plain, Spec
 from .messages import DIMENSIONS, DTYPES, KINDS, header_of, read_header, tag
-from .p2p import P2P, Comm
+from .p2p import P2P, Comm, PendingReceive
 from .program import Action, Program, last_actions
 from .shares import Seeded
 from .stage import StageWithHead
@@ -49,6 +49,9 @@ class _Pass:
     losses: dict[int, Tensor] = field(default_factory=dict)
     results: dict[int, Tensor] = field(default_factory=dict)
     learned: dict[tuple[int, int, str], Spec] = field(default_factory=dict)
+    headers: dict[Action, PendingReceive] = field(default_factory=dict)
+    payloads: dict[Action, PendingReceive] = field(default_factory=dict)
+    without_spec: dict[tuple[int, int, str], list[Action]] = field(default_factory=dict)
 
 
 class Runner:
@@ -81,6 +84,8 @@ class Runner:
         self.context = context
         self.program, self.stages, self.loss, self.inputs, self.p2p = program, dict(stages), loss, inputs, p2p
         self.links: dict[str, Link] = {"activation": activation_link or Plain(), "gradient": gradient_link or Plain()}
+        self.evaluation_link: Link = Plain()
+        """Encodes activations outside of training; it gets no memory."""
         self.seed = seed
         self.sums = GradientSums(program, self.stages, p2p)
         self.finish: Callable[[Tensor], Any] = lambda output: output
@@ -163,6 +168,9 @@ class Runner:
         actions = [a for a in self.program.actions[self.p2p.rank] if a.microbatch < len(run.parts)]
         if not run.train:
             actions = [a for a in actions if a.kind in ("forward", "send_activation", "recv_activation")]
+        for action in actions:
+            if action.kind in ("recv_activation", "recv_gradient"):
+                self._expect(action, run)
         twice = run.train and len(self.program.placement) > 1
         completed = last_actions(actions) if twice else {}
         for position, action in enumerate(actions):
@@ -304,53 +312,71 @@ class Runner:
             run.gradients[pipe, stage - 1, m] = x.grad if x.grad is not None else torch.zeros_like(x)
 
     def _send(self, action: Action, run: _Pass, tensor: Tensor) -> None:
-        message = message_of(action)
-        assert message is not None
-        what, pipe, boundary, m = message
+        what, pipe, boundary, m = _message(action)
         peer = self.program.peer(action)
         place = (pipe, boundary, run.signatures[m])
         spec = Spec(tuple(tensor.shape), tensor.dtype, tensor.device)
         if what == "activation":
-            known = self.specs.get(place) if run.train else None  # dtypes may differ in evaluation
-            if known is None:
-                run.learned[place] = spec
-                self.p2p.isend(peer, self._tag("shape of activation", pipe, boundary, m), header_of(spec), "shapes")
-            elif known != spec:
+            known = self.specs.get(place) or run.learned.get(place, spec)
+            if run.train and known != spec:  # dtypes may differ in evaluation
                 raise RefusalError(
                     f"stage {boundary}: its output has shape {tuple(spec.shape)} and {spec.dtype}, but a batch of the same shape "
                     f"gave {tuple(known.shape)} and {known.dtype} before"
                 )
+            if not run.train or place not in self.specs:
+                self.p2p.isend(peer, self._tag("shape of activation", pipe, boundary, m), header_of(spec), "shapes")
+                self._learn(run, place, spec)
         link, memory, info = self._link(what, pipe, boundary, m, run)
         with full_precision(tensor.device):
             payload = link.encode(tensor.detach(), memory, info)
         self.p2p.isend(peer, self._tag(what, pipe, boundary, m), payload, f"{what}s" if run.train else "evaluation")
 
     def _receive(self, action: Action, run: _Pass) -> Comm[Tensor]:
-        message = message_of(action)
-        assert message is not None
-        what, pipe, boundary, m = message
-        peer = self.program.peer(action)
+        what, pipe, boundary, m = _message(action)
         place = (pipe, boundary, run.signatures[m])
-        known = self.specs.get(place) if run.train else None
-        spec = known or run.learned.get(place) if what == "gradient" else known
-        # Both ends decide by what they knew before this step, so the order of micro-batches does not matter.
-        if spec is None:
-            buffer = torch.zeros(DIMENSIONS + 2, dtype=torch.int64)
-            tag = self._tag("shape of activation", pipe, boundary, m)
-            header = yield self.p2p.irecv(peer, tag, buffer, "shapes")
+        if action in run.headers:
             device = next(tensors(run.parts[m])).device  # all stages are on the device of the batch
-            spec = run.learned[place] = read_header(header, device)
+            self._learn(run, place, read_header((yield run.headers.pop(action)), device))
+        spec = run.learned.get(place) or self.specs[place]
+        payload = yield run.payloads.pop(action, None) or self._start_receive(action, run, spec)
         link, memory, info = self._link(what, pipe, boundary, m, run)
-        buffer = torch.empty(link.payload_bytes(spec, memory, info), dtype=torch.uint8, device=spec.device)
-        payload = yield self.p2p.irecv(
-            peer, self._tag(what, pipe, boundary, m), buffer, f"{what}s" if run.train else "evaluation"
-        )
         with full_precision(payload.device):
             return link.decode(payload, spec, memory, info)
 
+    def _expect(self, action: Action, run: _Pass) -> None:
+        """Start a receive ahead of its turn. Gloo sends only to a rank that has asked, so a late one costs a round trip."""
+        what, pipe, boundary, m = _message(action)
+        place = (pipe, boundary, run.signatures[m])
+        # Both ends decide by what they knew before this step, so the order of micro-batches does not matter.
+        known = self.specs.get(place) if run.train else None
+        if known is None and what == "activation":
+            buffer = torch.zeros(DIMENSIONS + 2, dtype=torch.int64)
+            tag = self._tag("shape of activation", pipe, boundary, m)
+            run.headers[action] = self.p2p.irecv(self.program.peer(action), tag, buffer, "shapes")
+        # With other links, the length of a message may depend on the messages before it.
+        if not run.train or not isinstance(self.links[what], Plain | Direct | Clapping):
+            return
+        if known is None:
+            run.without_spec.setdefault(place, []).append(action)
+        else:
+            run.payloads[action] = self._start_receive(action, run, known)
+
+    def _learn(self, run: _Pass, place: tuple[int, int, str], spec: Spec) -> None:
+        """Note the shape at a boundary, and start the receives that have waited for it."""
+        run.learned[place] = spec
+        for action in run.without_spec.pop(place, ()):
+            run.payloads[action] = self._start_receive(action, run, spec)
+
+    def _start_receive(self, action: Action, run: _Pass, spec: Spec) -> PendingReceive:
+        what, pipe, boundary, m = _message(action)
+        link, memory, info = self._link(what, pipe, boundary, m, run)
+        buffer = torch.empty(link.payload_bytes(spec, memory, info), dtype=torch.uint8, device=spec.device)
+        label = f"{what}s" if run.train else "evaluation"
+        return self.p2p.irecv(self.program.peer(action), self._tag(what, pipe, boundary, m), buffer, label)
+
     def _link(self, what: str, pipe: int, boundary: int, m: int, run: _Pass) -> tuple[Link, Memory, MessageInfo]:
         if not run.train:
-            return Plain(), {}, run.infos[m]
+            return self.evaluation_link, {}, run.infos[m]
         memory = self.memories.setdefault((what, pipe, boundary), {})
         info = run.infos[m]
         seed = key(info.seed, pipe, boundary, KINDS.index(what))
@@ -358,6 +384,12 @@ class Runner:
 
     def _tag(self, kind: str, pipe: int, place: int, m: int) -> int:
         return tag(self.program, kind, pipe, place, m)
+
+
+def _message(action: Action) -> Message:
+    message = message_of(action)
+    assert message is not None
+    return message
 
 
 def _random(seed: int, draws: int, stage: int, m: int, device: torch.device) -> AbstractContextManager[None]:

@@ -12,7 +12,16 @@ from .program import Action, Program
 from .torch_schedules import ONE_STAGE, TORCH_SCHEDULES, torch_program
 
 Schedule = Literal[
-    "gpipe", "1f1b", "interleaved", "bitpipe", "local", "looped_bfs", "interleaved_zero_bubble", "zbv", "dualpipev"
+    "gpipe",
+    "1f1b",
+    "interleaved",
+    "bitpipe",
+    "local",
+    "looped_bfs",
+    "interleaved_zero_bubble",
+    "zbv",
+    "dualpipev",
+    "eager_1f1b",
 ]
 SCHEDULES = get_args(Schedule)
 CHUNKED = ("interleaved", "looped_bfs", "interleaved_zero_bubble")
@@ -22,8 +31,8 @@ CHUNKED = ("interleaved", "looped_bfs", "interleaved_zero_bubble")
 def make_program(schedule: Schedule, ranks: int, microbatches: int, chunks: int | None = None) -> Program:
     """Create the program of a schedule by name.
 
-    :func:`gpipe`, :func:`one_f_one_b`, :func:`interleaved`, :func:`bitpipe` and :func:`local` are implemented here. The others
-    are read from the
+    :func:`gpipe`, :func:`one_f_one_b` and its eager form, :func:`interleaved`, :func:`bitpipe` and :func:`local` are
+    implemented here. The others are read from the
     tables of ``torch.distributed.pipelining``: breadth first (``"looped_bfs"``, arXiv 2211.05953), zero bubble with
     interleaved stages (``"interleaved_zero_bubble"``) and in a V (``"zbv"``, both arXiv 2401.10241), and DualPipe in a V
     (``"dualpipev"``, arXiv 2412.19437).
@@ -47,7 +56,7 @@ def make_program(schedule: Schedule, ranks: int, microbatches: int, chunks: int 
         if chunks is not None:
             check_int("make_program", "chunks", chunks, 1)
         return torch_program(schedule, ranks, microbatches, 2 if chunks is None else chunks)
-    own = {"gpipe": gpipe, "1f1b": one_f_one_b, "bitpipe": bitpipe, "local": local}
+    own = {"gpipe": gpipe, "1f1b": one_f_one_b, "eager_1f1b": eager_one_f_one_b, "bitpipe": bitpipe, "local": local}
     return own[schedule](ranks, microbatches)
 
 
@@ -76,12 +85,28 @@ def one_f_one_b(ranks: int, microbatches: int) -> Program:
         ValueError: An argument below 1.
     """
     _check("one_f_one_b", ranks, microbatches)
+    return _alternating("1f1b", ranks, microbatches, 1)
+
+
+def eager_one_f_one_b(ranks: int, microbatches: int) -> Program:
+    """1F1B in which each rank is two forwards ahead of the next, so that it computes while its messages travel.
+
+    Plain 1F1B waits for a round trip in every D-th micro-batch. Here rank r keeps ``min(N, 2 (D - r) - 1)`` activations.
+
+    Raises:
+        ValueError: An argument below 1.
+    """
+    _check("eager_one_f_one_b", ranks, microbatches)
+    return _alternating("eager_1f1b", ranks, microbatches, 2)
+
+
+def _alternating(name: str, ranks: int, microbatches: int, lead: int) -> Program:
     orders = []
     for r in range(ranks):
         forwards = [Action("forward", r, m) for m in range(microbatches)]
         backwards = [Action("backward", r, m) for m in range(microbatches)]
-        orders.append(list(_alternate(forwards, backwards, ranks - 1 - r)))
-    return Program.of("1f1b", [range(ranks)], microbatches, orders)
+        orders.append(list(_alternate(forwards, backwards, lead * (ranks - 1 - r))))
+    return Program.of(name, [range(ranks)], microbatches, orders)
 
 
 def interleaved(ranks: int, microbatches: int, chunks: int = 2) -> Program:
