@@ -22,6 +22,7 @@ from lightning_dopt.export.formats import KEY
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.pretrained import causal_lm
+from lightning_dopt.strategies.pipeline.own_stages import refuse_without_weights
 from lightning_dopt.strategies.sharded.folders import read_weights
 from lightning_dopt.strategies.zeroth_order.runtime import updates
 
@@ -55,6 +56,7 @@ def mean_checkpoint(path: str, trust: bool = False, start: Callable[[], nn.Modul
     pointer = main.get(replica_files.KEY, {})
     if "means" in pointer:
         return _mean_of_replicas(path, pointer, trust)
+    refuse_without_weights(main, path)
     if "state_dict" not in main:
         raise RefusalError(f"{path} is no checkpoint of Lightning: it has no 'state_dict'")
     if updates.KEY in main and not main["state_dict"]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import zlib
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -117,14 +117,17 @@ def stop_tokens(model: Any, tokenizer: Any) -> list[int]:
 
 def checksum(model: Any, without: Container[str] = ()) -> int:
     """Return a checksum of the pretrained weights. Quantized ones count with their scales, which are no parameters."""
-    total = 0
-    for name, parameter in model.named_parameters():
-        if ".lora_" not in name and name not in without:
-            tensors = [parameter.data]
-            if getattr(parameter, "quant_state", None):
-                tensors.append(parameter.quant_state.absmax)
-            for tensor in tensors:
-                total = zlib.crc32(tensor.flatten().view(torch.uint8).numpy().data, total)
+    return checksum_of(p for name, p in model.named_parameters() if ".lora_" not in name and name not in without)
+
+
+def checksum_of(parameters: Iterable[Any], total: int = 0) -> int:
+    """Continue the :func:`checksum` ``total`` with further parameters."""
+    for parameter in parameters:
+        tensors = [parameter.data]
+        if getattr(parameter, "quant_state", None):
+            tensors.append(parameter.quant_state.absmax)
+        for tensor in tensors:
+            total = zlib.crc32(tensor.cpu().flatten().view(torch.uint8).numpy().data, total)
     return total
 
 

@@ -239,6 +239,7 @@ class Pretraining(CausalLM):
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Note the epoch: after a resume at the end of one, Lightning's count of started epochs is too low."""
+        super().on_train_batch_start(batch, batch_idx)
         self._epoch = self.current_epoch
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.copies import copied
+from lightning_dopt.checkpoints.rank_reader import Main
 from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.strategies.local_learning.attachment import give_optimizer_state, take_optimizer_state
@@ -102,6 +103,10 @@ class PipelineCheckpoints:
                 f"{path} is not written: the run has failed, and weights of other stages cannot be collected"
             )
             return
+        self._write(checkpoint, path, write, storage_options)
+
+    def _write(self, checkpoint: State, path: Any, write: Callable[[State, Any], None], storage_options: Any) -> None:
+        s = self.strategy
         heads = {"weights": s.heads.saved(_is_here), "optimizer": take_optimizer_state(checkpoint, s.heads)}
         if s.pipeline is None or "optimizer_states" not in checkpoint:
             whole_files.finish(s.checkpoint_io)
@@ -109,8 +114,11 @@ class PipelineCheckpoints:
             return
         own = self._own_state(checkpoint) | {"heads": heads}
         save = s.store.write(path, int(checkpoint["global_step"]), own, storage_options)
-        main = ordinary(checkpoint) | {KEY: {"ranks": save.tag, "layout": s.layout, "pipeline": s.signature}}
+        main = ordinary(checkpoint) | {KEY: self._pointer(save.tag)}
         s.store.commit(save, lambda: write(main, save.path))
+
+    def _pointer(self, tag: str) -> State:
+        return {"ranks": tag, "layout": self.strategy.layout, "pipeline": self.strategy.signature}
 
     def _own_state(self, checkpoint: State) -> State:
         s = self.strategy
@@ -142,8 +150,10 @@ class PipelineCheckpoints:
             path: Path of the main file.
             read: Reads a file.
         """
+        return self._load_found(self.strategy.store.find(path, read, KEY, "ranks"), path)
+
+    def _load_found(self, found: Main, path: Any) -> State:
         s = self.strategy
-        found = s.store.find(path, read, KEY, "ranks")
         main = s.store.whole(found)
         pointer = main.pop(KEY, None)
         fitting = s.lightning_module is not None and s.lightning_module.trainer.state.fn == TrainerFn.FITTING
@@ -206,7 +216,10 @@ class PipelineCheckpoints:
             held = [p for group in _private.unwrap_optimizer(optimizer).param_groups for p in group["params"]]
             here = {k for k, p in enumerate(held) if id(p) in own}
             state = {k: v for k, v in whole["state"].items() if k in here}
-            optimizer.load_state_dict({**whole, "state": copied(state)})
+            optimizer.load_state_dict({**whole, "state": self._for_optimizer(state)})
+
+    def _for_optimizer(self, state: State) -> State:
+        return copied(state)
 
     def _warn(self, path: Any, why: str) -> None:
         rank_zero_warn(

@@ -15,7 +15,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes.devices import refuse_devices
-from lightning_dopt.strategies.pipeline.runtime import Clapping, Link, Program, Schedule, make_program
+from lightning_dopt.strategies.pipeline.runtime import Clapping, Direct, Link, Program, Schedule, make_program
 from lightning_dopt.strategies.pipeline.runtime.cut import Balance
 from lightning_dopt.strategies.pipeline.runtime.engines import Engine
 from lightning_dopt.strategies.pipeline.runtime.torch_schedules import TORCH_SCHEDULES, available
@@ -32,6 +32,7 @@ class PipelineOptions(Protocol):
     chunks: int | None
     activation_link: Link | None
     gradient_link: Link | None
+    evaluation_link: Link | None
     pipeline_engine: Engine
     balance: Balance
     network: str
@@ -73,6 +74,8 @@ def check_options(options: PipelineOptions) -> None:
     for option, link in (("activation_link", o.activation_link), ("gradient_link", o.gradient_link)):
         if link is not None and not isinstance(link, Link):
             raise RefusalError(f"{NAME}({option}={link!r}): must be a link such as Direct(codec), or None")
+    if o.evaluation_link is not None and not isinstance(o.evaluation_link, Direct):
+        raise RefusalError(f"{NAME}(evaluation_link={o.evaluation_link!r}): must be Direct(codec), or None")
     if o.plan is not None and not isinstance(o.plan, Plan):
         raise RefusalError(f"{NAME}(plan={o.plan!r}): must be a Plan, such as plans.diloco()")
     if o.schedule == "local" and o.gradient_link is not None:

@@ -12,9 +12,11 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import TrainerFn, _private
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import LightningModule, TrainerFn, _private
 from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints
+from lightning_dopt.strategies.pipeline.own_stages import OwnStageCheckpoints, loader_of
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
 from lightning_dopt.strategies.pipeline.step import StagedStep
 
@@ -27,6 +29,28 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
     staged: StagedStep | None = None
     _checkpoints: PipelineCheckpoints
     _show: Callable[[], None] | None = None
+
+    @property
+    def _loads_own_stage(self) -> bool:
+        """Whether the model may fit on no rank. Its outputs and its weights then stay where they are."""
+        return loader_of(self.lightning_module) is not None
+
+    @override
+    def connect(self, model: LightningModule) -> None:
+        """Choose the kind of checkpoints, which are loaded before :meth:`setup`.
+
+        Raises:
+            ValueError: the module loads only its own stage, and the launcher needs all of it.
+        """
+        super().connect(model)
+        kind = OwnStageCheckpoints if self._loads_own_stage else PipelineCheckpoints
+        if type(self._checkpoints) is not kind:
+            self._checkpoints = kind(self)
+        if self._loads_own_stage and self._start_method != "popen":
+            raise RefusalError(
+                f"{type(self).__name__}(start_method={self._start_method!r}): would return the whole model to one process; "
+                "use 'popen' for a split model"
+            )
 
     @override
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -49,7 +73,9 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
     def _evaluated(self, step: Callable[[], Any]) -> Any:
         assert self.staged is not None
         with patched(self.staged, in_step=True):
-            return self.staged.evaluate_on_last(step) if self.outputs == "last" else step()
+            if self.outputs == "last" or self._loads_own_stage:
+                return self.staged.evaluate_on_last(step)
+            return step()
 
     @override
     def on_validation_start(self) -> None:
@@ -94,6 +120,8 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         if self.replicas is not None:
             self._agree_on_writes()
             self.replicas.leave_mean(self._unite_optimizers)
+        if self._loads_own_stage:
+            return
         if self.whole_at_end or self._start_method != "popen":  # Lightning returns rank 0's module to the parent
             with self._name_failed_rank("weights of all stages"):
                 self.parts.fill()
@@ -139,6 +167,8 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
     @override
     def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
         assert self.parts is not None
+        if self._loads_own_stage:
+            raise RefusalError("whole_model(): no rank loads all of a split model; use `dopt export` on its checkpoint")
         self._share_buffers()
         with self._checkpoints.mean_model():
             return self.parts.gather(device)

@@ -32,6 +32,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.facts import shared_facts
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.whole import around_loops
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
@@ -40,6 +41,7 @@ from lightning_dopt.strategies.pipeline import checks
 from lightning_dopt.strategies.pipeline.absent import explained
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints, forget
 from lightning_dopt.strategies.pipeline.evaluation import PipelineEvaluation
+from lightning_dopt.strategies.pipeline.own_stages import loader_of
 from lightning_dopt.strategies.pipeline.replicas import MEAN_GRADIENT, PipelineReplicas, check_plan, refuse_ties
 from lightning_dopt.strategies.pipeline.runtime import Link, Program, Replay, Schedule, Stage, make_pipeline
 from lightning_dopt.strategies.pipeline.runtime.cut import Balance
@@ -97,6 +99,8 @@ class PipelineStrategy(PipelineEvaluation):
         precision_plugin: See ``DDPStrategy``.
         check_loss: Refuse in the first step a loss that is no weighted sum of the losses of micro-batches, such as a
             contrastive one. ``False`` trains on those of the micro-batches.
+        evaluation_link: Compresses activations in validation, test and prediction, such as ``Direct(Int8())``; ``None`` sends
+            them unchanged.
 
     Raises:
         ValueError: an argument that cannot work, when the strategy or the Trainer is made; a module that cannot be cut or
@@ -133,6 +137,7 @@ class PipelineStrategy(PipelineEvaluation):
         precision_plugin: Precision | None = None,
         *,
         check_loss: bool = True,
+        evaluation_link: Link | None = None,
     ) -> None:
         self.split = split
         self.schedule: Schedule = schedule
@@ -146,6 +151,7 @@ class PipelineStrategy(PipelineEvaluation):
         self.rule = as_part(type(self).__name__, "rule", rule, LocalRule)
         self.outputs, self.whole_at_end, self.seed = outputs, whole_at_end, seed
         self.check_loss = check_loss
+        self.evaluation_link = evaluation_link
         checks.check_options(self)
         self.split = list(split) if split is not None else None  # options are compared between ranks as text
         self.probability = checks.probability_of(self)
@@ -199,21 +205,27 @@ class PipelineStrategy(PipelineEvaluation):
         self.accelerator.setup(trainer)
         if fitting:
             checks.check_module(module, trainer.callbacks)
+        loader = loader_of(module)
         with self._name_failed_rank("comparison of options"):
-            refuse_unequal_ranks(f"{self.signature}, split={self.split!r}, {self.plan!r}", module)
+            options = f"{self.signature}, split={self.split!r}, {self.plan!r}, evaluation_link={self.evaluation_link!r}"
+            if loader is None:
+                refuse_unequal_ranks(options, module)
+            else:  # quantized weights have other shapes than absent ones; the loader compares the models
+                refuse_unequal_ranks(options, torch.nn.Module(), shared_facts(trainer) if fitting else {})
+        stages = None if loader is None else loader.stages()
         self.model = self.precision_plugin.convert_module(module)
-        self._cut(module, fitting)
+        self._cut(module, fitting, stages)
         if fitting:
             self._share_random_numbers()
             self.setup_optimizers(trainer)
         self.setup_precision_plugin()
         self._patch(module, trainer, fitting)
 
-    def _cut(self, module: LightningModule, fitting: bool) -> None:
-        """Cut the network into stages, and create the pipeline."""
+    def _cut(self, module: LightningModule, fitting: bool, stages: list[Stage] | None) -> None:
+        """Cut the network into stages, unless the module has done so, and create the pipeline."""
         program, mesh = self._program(), self._mesh
         assert mesh is not None
-        stages = cut_module(self, module, program.stages, self.root_device)
+        stages = stages or cut_module(self, module, program.stages, self.root_device)
         if program.own_losses and fitting:
             stages = self._with_heads(module, stages)
         self.parts = StagesOfModule(module, stages, self._holders(program), mesh.rows("stage")[0], self.root_device)
@@ -252,6 +264,8 @@ class PipelineStrategy(PipelineEvaluation):
             self.precision_plugin.train_step_context,
             self.pipeline_engine,
         )
+        if self.evaluation_link is not None:
+            self.pipeline.runners[0].evaluation_link = self.evaluation_link
         self.pipeline.p2p.diagnose = self._diagnose
         if before is not None and not fitting:  # an evaluation between two fits
             self.pipeline.load_state_dict(before.state_dict())

@@ -10,6 +10,9 @@ adapters. ``data.py`` has the data module, in which data passes these stages:
    *answers* are trained on: the messages of the assistant.
 5. ``stored.py`` and ``cache.py`` keep the examples on disk.
 6. ``dataset.py`` gives a loader the examples of a *split*: those for training, or those for validation.
+
+With ``--model.split``, ``stage_loader.py`` loads one stage of a pipeline on each rank. ``memory.py`` estimates what layers need,
+``speeds.py`` measures the devices and the link, and ``cuts.py`` chooses the stages.
 """
 
 from .data import TextData

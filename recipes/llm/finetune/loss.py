@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -90,6 +91,19 @@ class LeanLoss:
         return cross_entropy(hidden[0][trained], head.weight, head.bias, targets[trained], self._shape), output
 
 
+def shape_after(head: Any, run: Callable[[Tensor], Tensor], config: Any) -> Shape | None:
+    """Find what a model does after its head; ``run`` maps the head's input to the logits. ``None`` if it is no shape."""
+    if not _is_plain(head):
+        return None
+    with torch.no_grad(), head.register_forward_hook(lambda *_: _probe(head)):
+        return _shape_of(run(head.weight.new_zeros(1, 1, head.in_features)), _probe(head), config)
+
+
+def rows_of_chunk(weight: Tensor) -> int:
+    """Return the largest number of positions for which the logits of a head exist at once."""
+    return max(_ROWS, weight.shape[1] // 2, _ELEMENTS // len(weight))
+
+
 def _is_plain(head: Any) -> bool:
     """Check for a layer that has its whole weight now, and that only the strategy watches."""
     if type(head) is not nn.Linear or type(head.weight) not in (nn.Parameter, Tensor) or "forward" in vars(head):
@@ -134,7 +148,7 @@ def _wide(tensor: Tensor) -> Tensor:
 
 def cross_entropy(hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, shape: Shape) -> Tensor:
     """Return the sum of the losses of a linear head for ``hidden``, shape (N, width)."""
-    rows = max(_ROWS, weight.shape[1] // 2, _ELEMENTS // len(weight))
+    rows = rows_of_chunk(weight)
     if len(hidden) <= rows:
         return _whole(hidden, weight, bias, targets, shape)
     loss: Tensor = _Chunked.apply(hidden, weight, bias, targets, shape, rows, torch.is_grad_enabled())

@@ -12,10 +12,10 @@ from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.lightning import ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
+from lightning_dopt.lightning import Callback, ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
-from lightning_dopt.strategies.pipeline.runtime.families import family_of
+from lightning_dopt.strategies.pipeline.own_stages import IN_RANK_FILES, refuse_without_weights
 from lightning_dopt.tools import check_choice, check_float, check_int
 
 from ...data_sharing import has_unseen_replicas
@@ -23,12 +23,13 @@ from ...errors import InputError
 from ...length import WholeRun
 from ...rates import planned_factor, rate_factor
 from ..precision import Bfloat16
-from . import packing, pretrained, runs
+from . import memory, packing, pretrained, runs, speeds
 from .data import TextData
 from .dataset import Batch
 from .loss import LeanLoss
 from .pretrained import Tokenization
 from .samples import as_text, generate
+from .stage_loader import StageLoader, require_family
 from .stored import IGNORED
 from .template import plain_template
 
@@ -68,6 +69,9 @@ class CausalLM(WholeRun):
         lora_dropout: Dropout on the input of the adapters.
         lora_targets: The names of the linear layers that get adapters, such as ``[q_proj, v_proj]``; ``None`` means all.
         bf16: Compute in bfloat16 mixed precision; ``None`` does so on GPUs that support it.
+        split: Under ``PipelineStrategy``, download and load only the layers of this rank. No samples are generated.
+        memory_gb: With ``split``, the most memory of this rank's device that the cut may plan with; ``None`` means all that is
+            free. It may differ between machines.
 
     Raises:
         ValueError: an option out of range, or a model that cannot be loaded.
@@ -98,6 +102,8 @@ class CausalLM(WholeRun):
         lora_dropout: float = 0.0,
         lora_targets: list[str] | None = None,
         bf16: bool | None = False,
+        split: bool = False,
+        memory_gb: float | None = None,
     ) -> None:
         super().__init__(default_epochs, default_steps)
         owner = type(self).__name__
@@ -115,6 +121,13 @@ class CausalLM(WholeRun):
         self.bf16 = Bfloat16(bf16)
         self.tokenization = self._tokenization(chat_template)
         self.tokenizer = self.tokenization.tokenizer
+        self.stage_loader: StageLoader | None = None
+        if memory_gb is not None:
+            check_float(owner, "memory_gb", memory_gb, 0.0, open_low=True)
+            if not split:
+                raise InputError("--model.memory_gb: decides how a model is split; use -c llm/finetune_split")
+        if split:
+            self.stage_loader = StageLoader(self, ignore_weights or (), memory_gb)
         self.model = self._load(attention, ignore_weights or ())
         self.max_context = self.tokenization.max_context
         self._files = pretrained.processor_files(self.name, self.model.config) + causal_lm.tokenizer_files(self.name)
@@ -129,8 +142,9 @@ class CausalLM(WholeRun):
         self.model.train()
         self.perplexity = _Perplexity()
         self._loss = LeanLoss()
-        self.strict_loading = not lora  # checkpoints leave frozen weights out
-        self._pretrained = self._checksum()
+        self._tokens_per_row: float | None = None
+        self.strict_loading = not (lora or split)  # checkpoints leave frozen weights out, and those of other ranks
+        self._whole_checksum = 0 if split else self._checksum()
         self._about: dict[str, Any] | None = None
 
     def _tokenization(self, chat_template: str | None) -> Tokenization:
@@ -141,9 +155,22 @@ class CausalLM(WholeRun):
             raise InputError(
                 f"--model.name={self.name}: is saved quantized, and such weights cannot be trained; add --model.lora 8"
             )
-        return pretrained.load(
-            self.name, self.lora, self.weights_dtype, attention, ignored, self.quantize, **self._lora_options
-        )
+        if self.stage_loader is not None:
+            return self.stage_loader.skeleton(attention, self._lora_options)
+        with memory.loading_whole(self.name, self.weights_dtype, bool(self.quantize)):
+            return pretrained.load(
+                self.name, self.lora, self.weights_dtype, attention, ignored, self.quantize, **self._lora_options
+            )
+
+    @property
+    def _pretrained(self) -> int:
+        """The checksum of all pretrained weights. That of a split model is 0 until they are loaded."""
+        return self._whole_checksum if self.stage_loader is None else self.stage_loader.checksum
+
+    @override
+    def configure_callbacks(self) -> list[Callback]:
+        """Add the advice for a model that does not fit."""
+        return [*super().configure_callbacks(), memory.MemoryAdvice()]
 
     @property
     def _is_quantized(self) -> bool:
@@ -168,15 +195,18 @@ class CausalLM(WholeRun):
     @override
     def setup(self, stage: str) -> None:
         """Refuse ranks that have loaded different models or options. Collective."""
+        if self.stage_loader is not None:
+            self.stage_loader.check(stage)
         if stage != "fit":
             return
         if not isinstance(self.trainer.datamodule, TextData):  # type: ignore[attr-defined]
             raise InputError(f"{type(self).__name__} trains on the data module TextData")
-        if self._is_quantized and (self._sharded or isinstance(self.trainer.strategy, PipelineStrategy | _FSDP)):
+        is_divided = self._sharded or isinstance(self.trainer.strategy, PipelineStrategy | _FSDP)
+        if self._is_quantized and is_divided and self.stage_loader is None:
             option = "--model.quantize=4" if self.quantize else f"--model.name={self.name}"
             raise InputError(
                 f"{option}: {type(self.trainer.strategy).__name__} cannot split quantized weights; use a strategy "
-                "with a whole model on each rank, such as slow_link"
+                "with a whole model on each rank, such as slow_link, or -c llm/finetune_split"
             )
         self._check_pipeline()
         runs.refuse_unequal_ranks(self.trainer, self._run(), self.shared_facts())
@@ -189,6 +219,8 @@ class CausalLM(WholeRun):
         """Choose the precision, now that a checkpoint has been loaded."""
         super().on_fit_start()
         self.bf16.choose(self.trainer)
+        if self.stage_loader is not None:
+            speeds.report_link(self.trainer.strategy, self.model, self._data)
 
     def _adopt_format(self) -> None:
         """Give the model the template and the stop tokens that it is trained with, for its samples and its export."""
@@ -208,11 +240,7 @@ class CausalLM(WholeRun):
             raise InputError(
                 "--data.packing does not work with a pipeline; remove it, or use --trainer.strategy sharded"
             )
-        if family_of(self.model) is None:
-            raise InputError(
-                f"a pipeline cannot cut {type(self.model).__name__}: use a Llama model or --trainer.strategy sharded, or say "
-                "where its blocks are with lightning_dopt.pipeline.register_family"
-            )
+        require_family(self.model)
         if self._data.batch_size < strategy.num_microbatches:
             raise InputError(
                 f"--data.batch_size={self._data.batch_size}: must be at least the pipeline's num_microbatches, "
@@ -237,8 +265,21 @@ class CausalLM(WholeRun):
 
     def _total(self, batch: Batch) -> Tensor:
         """Return the sum of the losses of a batch."""
+        if self.stage_loader is not None and self.stage_loader.shape is not None:
+            return self.stage_loader.loss(self.model(batch[0]), batch[1])
         total, _ = self._forward(batch)
         return total
+
+    def loss_count(self, batch: Batch) -> int:
+        """Tell a pipeline that micro-batches count by their rows. It would compute each loss twice to find that out."""
+        return len(batch[0])
+
+    @override
+    def on_train_batch_start(self, batch: Batch, batch_idx: int) -> None:
+        """Count the tokens of the whole batch, since the steps of a pipeline see only micro-batches."""
+        self._tokens_per_row = None
+        if isinstance(self.trainer.strategy, PipelineStrategy):
+            self._tokens_per_row = _tokens(batch) / len(batch[0])
 
     def _objective(self, batch: Batch) -> tuple[Tensor, Tensor | float]:
         """Return the sum of the losses of a batch, and a penalty that is added to the mean loss."""
@@ -252,7 +293,8 @@ class CausalLM(WholeRun):
         inputs = batch[0]
         total, penalty = self._objective(batch)
         tokens = _tokens(batch)
-        self.log("train/loss", total.detach() / tokens, prog_bar=True, batch_size=tokens)
+        counted = tokens if self._tokens_per_row is None else len(inputs) * self._tokens_per_row
+        self.log("train/loss", total.detach() / counted, prog_bar=True, batch_size=tokens)
         return total / (len(inputs) * self._data.tokens_per_example) + penalty
 
     def _private_step(self, batch: Batch) -> Tensor:
@@ -349,7 +391,7 @@ class CausalLM(WholeRun):
     def _is_whole_at_end(self) -> bool:
         strategy = self.trainer.strategy
         if isinstance(strategy, PipelineStrategy):
-            return strategy.whole_at_end
+            return strategy.whole_at_end and self.stage_loader is None
         return not self._sharded
 
     @property
@@ -405,6 +447,8 @@ class CausalLM(WholeRun):
         card = self._card("text-generation", causal_lm.absolute(self.name), self._options())
         checkpoint[export.KEY] = {**self._describe(), "converted": converted, "card": card}
         checkpoint[self._key] = self._run()
+        if self.stage_loader is not None:
+            self.stage_loader.save(checkpoint)
         if self.lora and not self._sharded:  # a sharded checkpoint is loaded with all its entries
             for key in checkpoint.keys() & _WEIGHTS:
                 checkpoint[key] = self._without_frozen(checkpoint[key])
@@ -419,6 +463,19 @@ class CausalLM(WholeRun):
                 kept[name] = value
         return kept
 
+    def _follow_split(self, checkpoint: dict[str, Any]) -> None:
+        """Load the layers that this rank has in a checkpoint, or refuse to continue a split run without a split."""
+        trainer = self._trainer
+        if IN_RANK_FILES in checkpoint and trainer is not None and trainer.state.fn == "fit":
+            raise runs.another_run(trainer, "--model.split true, not false")
+        refuse_without_weights(checkpoint, "the checkpoint")
+        if self.stage_loader is None:
+            return
+        # Other options are refused before the download, and other weights after it.
+        saved = checkpoint.get(self._key)
+        runs.refuse_other_checkpoint(trainer, saved and saved | {"pretrained": self._pretrained}, self._run())
+        self.stage_loader.resume(checkpoint)
+
     @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Refuse the checkpoint of another model, or, to continue training, of other options.
@@ -426,6 +483,7 @@ class CausalLM(WholeRun):
         Raises:
             InputError: the model or an option differs from the checkpoint's.
         """
+        self._follow_split(checkpoint)
         runs.refuse_other_checkpoint(self._trainer, checkpoint.get(self._key), self._run())
         super().on_load_checkpoint(checkpoint)
         LowRank.restore(self, checkpoint)

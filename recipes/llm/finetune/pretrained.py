@@ -184,11 +184,8 @@ def load(
     """
     import transformers
 
-    too_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (4, 53)
-    if quantize and (too_old or find_spec("bitsandbytes") is None):
-        raise InputError(
-            "--model.quantize=4: needs the extra `quantize`: pip install bitsandbytes 'transformers>=4.53'"
-        )
+    if quantize:
+        require_quantization()
     check = partial(check_weights, name, ignored)
     how = f" with --model.attention={attention}" if attention else ""
     with loading(name, how), causal_lm.bars_on_terminals_only():
@@ -203,6 +200,17 @@ def load(
             """add --model.lora 8, or if that is intended, --model.ignore_weights '["*vis*"]'"""
         )
     return model
+
+
+def require_quantization() -> None:
+    """Refuse QLoRA without its packages."""
+    import transformers
+
+    too_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (4, 53)
+    if too_old or find_spec("bitsandbytes") is None:
+        raise InputError(
+            "--model.quantize=4: needs the extra `quantize`: pip install bitsandbytes 'transformers>=4.53'"
+        )
 
 
 def is_quantized(name: str) -> bool:
