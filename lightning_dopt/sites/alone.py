@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from torch import Tensor
 
 from lightning_dopt.sync.ladder import LONGEST_FOR_DEVICE
-from lightning_dopt_command.store.log import Record
+from lightning_dopt_command.store.log import Offer, Record, Usual
 
 from . import added, fitting
-from .anchors import Anchor
+from .anchors import Anchor, norm_of, with_sizes
 from .fragments import FlatFragment
 from .layout import Layout, Round
+from .screening import Screen
+
+STALE = 0.1
+"""If the link fails again, and the site meanwhile adds this part to the steps of the uploaded model, it uploads a new one."""
 
 
 @dataclass
@@ -47,8 +52,19 @@ class Alone:
         """The step of the last round."""
         self.stepping = asyncio.Lock()
         """Held while the anchors change, and while they are copied."""
-        self.samples_cut_off = 0.0
-        """The samples of the rounds in which the store was silent."""
+        self.usual: Usual | None = None
+        """The history against which its rounds are judged; ``None`` if the run has none."""
+        self.holds = False
+        """Whether the anchors are on their way to the run. Later steps stay in the live weights, for the run's rounds."""
+        self.lead = 0
+        """The steps by which the site's return has moved the run on. No other site has taken them."""
+        self.is_written = False
+        """Whether the user's code has overwritten the weights."""
+        self.is_dropped = False
+        self.is_spoiled = False
+        """Whether the model was dropped because it is far off."""
+        self._steps_cut_off = 0
+        self._seen = step
         self._setting = fitting.first_setting(step)
         self.round = self._next_round()
 
@@ -62,25 +78,46 @@ class Alone:
         self._setting = replace(self._setting, interval=min(steps, LONGEST_FOR_DEVICE))
         self.round = self._next_round()
 
+    async def hold(self, step: int) -> None:
+        """Take no rounds from the present step on."""
+        async with self.stepping:
+            self.holds = True
+            self._steps_cut_off = 0
+            self._seen = step
+
+    def follow_link(self, step: int, is_cut_off: bool) -> None:
+        """Take rounds again if the store has been silent for long during the return."""
+        if is_cut_off:
+            self._steps_cut_off += step - self._seen
+        self._seen = step
+        if self._steps_cut_off > STALE * (self.step - self.apart.step):
+            self.holds = False
+
+    def excess(self, change: Offer, live: Mapping[FlatFragment, Tensor]) -> float:
+        """Judge a finite change as the closer of a round would; see :meth:`Screen.excess`."""
+        # No other site can confirm written weights now.
+        if self.usual is None or change.written:
+            return 0.0
+        norms = [norm_of(self.anchors[f].values - values) for f, values in live.items() if not f.buffers]
+        change = with_sizes(replace(change, norm=math.hypot(*norms)), self.anchors, live)
+        screen = Screen(self.usual, live, self.layout.rounds_per_period)
+        excess = screen.excess(change)
+        self.usual = screen.following([replace(change, excess=excess, weight=float(not excess))])
+        return excess
+
     async def outer_step(
         self, fragment: FlatFragment, live: Tensor, step: int, written: bool, still: Collection[str] = ()
-    ) -> bool:
-        """Move the anchor of a fragment by the change of its live values. Return ``False`` if they are not finite."""
+    ) -> None:
+        """Move the anchor of a fragment by the change of its live values."""
         anchor = self.anchors[fragment]
-        if not anchor.is_finite(live, written):
-            return False
         is_tail = step < self.round.step
-        async with self.stepping:
-            with added.holding_still(anchor, still):
-                await asyncio.to_thread(anchor.step_alone, live, self.round, is_tail, written)
-        return True
+        self.is_written |= written
+        with added.holding_still(anchor, still):
+            await asyncio.to_thread(anchor.step_alone, live, self.round, is_tail, written)
 
-    def advance(self, samples: float, step: int, silent: bool) -> None:
+    def advance(self, samples: float, step: int) -> None:
         """Count the ``samples`` of the round that was taken, and move on to the next one."""
-        samples /= self.layout.rounds_per_period  # each fragment counts them again
-        self.apart.samples += samples
-        if silent:
-            self.samples_cut_off += samples
+        self.apart.samples += samples / self.layout.rounds_per_period  # each fragment counts them again
         self.step = self.round.step
         if self.layout.fitted:
             self._setting = fitting.following(self._setting, self.layout.slots)

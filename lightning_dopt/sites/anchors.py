@@ -6,8 +6,9 @@ import copy
 import math
 import shutil
 import tempfile
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import IO, Any
 
@@ -19,9 +20,9 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.plan import Sync
 from lightning_dopt_command.store.client import DamagedError
-from lightning_dopt_command.store.log import Offer
+from lightning_dopt_command.store.log import NUMBER_LIMIT, Offer
 
-from . import pretrained, trees, unmoved
+from . import compact, pretrained, trees, unmoved
 from .fragments import FlatFragment, StoredPiece
 from .layout import Round
 from .pretrained import Lookup
@@ -34,6 +35,7 @@ TOLERANCE = 1e-4
 """Relative distance of fingerprints above which a site reloads. Different hardware causes about 1e-7."""
 IN_MEMORY = 1 << 24
 """Bytes up to which nothing passes through a temporary file."""
+_MOMENTUM = "momentum_buffer"
 
 
 class Anchor:
@@ -246,6 +248,31 @@ class Anchor:
         others = {name: view for name, view in views.items() if name not in references}
         return {"pretrained": references, "others": others, "optimizer": optimizer}
 
+    def round(self, exact: Collection[str]) -> None:
+        """Round weights and outer momentum to the values that a compact snapshot holds, except for the ``exact`` weights."""
+        if self.fragment.buffers:
+            return
+        for name, view in zip(self.fragment.names, self._views, strict=True):
+            if name not in exact:
+                compact.round_(view, compact.WEIGHT_BITS)
+        if self.optimizer is not None:
+            for state in self.optimizer.state.values():
+                if state.get(_MOMENTUM) is not None:
+                    compact.round_(state[_MOMENTUM], compact.MOMENTUM_BITS)
+
+    def packed(self, lookup: Lookup = pretrained.nothing) -> dict[str, Any]:
+        """Return :meth:`shared` in fewer bytes, as far as :meth:`round` has made that possible."""
+        shared = self.shared(lookup)
+        if shared.pop("anchor", None) is not None:
+            shared["others"] = dict(zip(self.fragment.names, self._views, strict=True))
+        shared["others"] = {name: compact.exactly(view, compact.WEIGHT_BITS) for name, view in shared["others"].items()}
+        if shared["optimizer"] is not None:
+            states = shared["optimizer"]["state"]
+            for index, state in states.items():
+                if state.get(_MOMENTUM) is not None:
+                    states[index] = state | {_MOMENTUM: compact.exactly(state[_MOMENTUM], compact.MOMENTUM_BITS)}
+        return shared
+
     def load_shared(self, file: IO[bytes], lookup: Lookup) -> None:
         """Continue from a file with the result of :meth:`shared`.
 
@@ -258,11 +285,11 @@ class Anchor:
         if "anchor" in state:
             self.values.copy_(state.pop("anchor"))
         for name, values in state.get("others", {}).items():
-            views[name].copy_(values)
+            views[name].copy_(compact.unpacked(values))
         for name, stored in state.get("pretrained", {}).items():
             views[name].copy_(pretrained.resolve(name, stored, (views.get, lookup)))
         if self.optimizer is not None:
-            self.optimizer.load_state_dict(state["optimizer"])
+            self.optimizer.load_state_dict(compact.unpacked(state["optimizer"]))
 
     def average_with(self, file: IO[bytes], share: float) -> None:
         """Move anchor and outer state by ``share`` towards those in a file with the result of :meth:`shared`."""
@@ -306,6 +333,26 @@ def _square(piece: StoredPiece, values: Tensor) -> float:
     if piece.fragment.buffers and math.isfinite(square):
         return 0.0
     return square
+
+
+def norm_of(values: Tensor) -> float:
+    """Return the norm of a vector, without overflow and without a copy of it."""
+    return math.hypot(*(float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in values.split(1 << 18)))
+
+
+def with_sizes(offer: Offer, anchors: Mapping[FlatFragment, Anchor], live: Mapping[FlatFragment, Tensor]) -> Offer:
+    """Add the norm of the anchors and the growth of the buffers to an offer with finite ``live`` values."""
+    scale = 0.0
+    growth = 0.0
+    for fragment, values in live.items():
+        anchor = anchors[fragment].values
+        if fragment.buffers:
+            finite = anchor.isfinite()
+            growth = norm_of(values[finite]) / max(norm_of(anchor[finite]), math.sqrt(fragment.numel), 1.0)
+        else:
+            scale = math.hypot(scale, norm_of(anchor))
+    scale, growth = (float(f"{min(NUMBER_LIMIT / 2, size):.3g}") for size in (scale, growth))
+    return replace(offer, scale=scale, buffers=growth)
 
 
 def fingerprint(anchors: Iterable[Anchor]) -> tuple[float, ...]:

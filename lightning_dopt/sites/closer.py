@@ -248,7 +248,9 @@ class Closer:
             raise ForkError(self.client.store.url, self.parent.step)
         if existing is not None:
             return existing
-        proposal = Proposal(self.member, self.parent, self.own, offers, self.heartbeats.behind())
+        proposal = Proposal(
+            self.member, self.parent, self.own, offers, self.heartbeats.behind(), self.heartbeats.asking()
+        )
         content = proposal.record(means, stopped, time.time()).encode()
         return parse_record(await self.member.decide(at("rounds", self.step), content))
 

@@ -3,6 +3,9 @@
 The choice is that of fixed ranks, by :class:`~lightning_dopt.sync.ladder.Ladder`, from the times in the offers.
 A slow site does not lengthen the rounds, which would cost more than it adds; it makes its offers ahead instead.
 But while a site is behind the run, rounds grow with the time that this has lasted. So it can catch up although no round waits.
+
+A few short rounds of a large model would keep a home link busy for minutes. So its run assumes such a link for each site that it
+has not timed: at the start, and while one is behind.
 """
 
 from __future__ import annotations
@@ -17,6 +20,10 @@ SLOWEST = 20.0
 """No round waits for a site that is slower than the fastest by more than this factor. Its changes would be too old."""
 STRETCH = 8
 """The steps between two rounds are at least those for which a site has been behind, divided by this."""
+EXPECTED = 180.0
+"""Seconds for which the only site of a large model keeps rounds that another could replay, after the start or a crash."""
+CATCHING_UP = 2.0
+"""A site that is behind can replay the rounds of a large model this many times as fast as they close."""
 
 
 def first_setting(start: int) -> Setting:
@@ -48,7 +55,13 @@ def is_too_slow(step_seconds: float, fastest: float) -> bool:
 
 
 def choose(
-    setting: Setting, slots: Sequence[int], offers: Sequence[Offer], fastest: float, reached: int, behind: bool
+    setting: Setting,
+    slots: Sequence[int],
+    offers: Sequence[Offer],
+    fastest: float,
+    reached: int,
+    behind: bool,
+    home: float = 0.0,
 ) -> Setting:
     """Return the setting of the next round.
 
@@ -59,6 +72,7 @@ def choose(
         fastest: Seconds of a step of the fastest site; 0 if none has measured them.
         reached: The step of the run after this round.
         behind: Whether a living site is trying to catch up.
+        home: See :attr:`Member.home_transfer`.
     """
     chosen = following(setting, slots)
     offers = [offer for offer in offers if not is_too_slow(offer.step_seconds, fastest)]
@@ -68,12 +82,21 @@ def choose(
     awaits_times = setting.stretched > 0 and not all(offer.latency for offer in offers)
     stretches = behind or awaits_times
     has_times = fastest > 0 and any(offer.latency for offer in offers)
-    if has_times and not stretches:
-        _move(ladder, offers, fastest, keep_zeros, at_once=setting.stretched > 0)
+    lonely = 0
+    if home and len(offers) < 2:
+        lonely = setting.lonely + chosen.step - setting.step
+    expects_site = lonely > 0 and lonely * fastest < EXPECTED
+    is_untimed = home > 0 and not ladder.recent
+    if has_times and not (stretches or expects_site):
+        _move(ladder, offers, fastest, keep_zeros, at_once=setting.stretched > 0 or is_untimed)
+    elif is_untimed and fastest:
+        ladder.index = RUNGS.index(_fitting(home, fastest, keep_zeros))
     rung = ladder.rung
     stretched = 0
     if stretches:
         stretched = setting.stretched + chosen.step - setting.step
+        if home and fastest:
+            rung = max(rung, _fitting(CATCHING_UP * home, fastest, keep_zeros), key=RUNGS.index)
         rung = _stretched(rung, stretched, keep_zeros)
     step = chosen.step
     if reached > setting.step:  # a site has returned from further ahead
@@ -86,7 +109,14 @@ def choose(
         bits=rung.bits,
         ladder=ladder.state_dict(),
         stretched=stretched,
+        lonely=lonely,
     )
+
+
+def _fitting(transfer: float, fastest: float, keep_zeros: bool) -> Rung:
+    """Return the best rung for a link that takes so many seconds for each bit of a value."""
+    rungs = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
+    return first_fit(IntervalTimes(transfer, fastest, 0.0), rungs=rungs)
 
 
 def _move(ladder: Ladder, offers: Sequence[Offer], fastest: float, keep_zeros: bool, at_once: bool) -> None:

@@ -16,11 +16,12 @@ SILENCE = 2.0
 """Intervals without a new heartbeat after which a site counts as dead."""
 BEHIND_SILENCE = 10.0
 """Fewest seconds of silence after which a site no longer counts as behind. Its link is full while it catches up."""
-_BEHIND = ".behind"
+_BEHIND, _ASKS = ".behind", ".asks"
 _NAME = re.compile(
-    rf"(?P<site>{SITE.pattern})\.\d{{1,12}}\.(?P<step>\d{{1,12}})\.(?P<ms>\d{{1,12}})(?P<behind>{re.escape(_BEHIND)})?"
+    rf"(?P<site>{SITE.pattern})\.\d{{1,12}}\.(?P<step>\d{{1,12}})\.(?P<ms>\d{{1,12}})"
+    rf"(?P<behind>{re.escape(_BEHIND)})?(?P<asks>{re.escape(_ASKS)})?"
 )
-"""Site, count, its step, the milliseconds until its next heartbeat, and a mark. So one listing reads those of all sites."""
+"""Site, count, its step, the milliseconds until its next heartbeat, and marks. So one listing reads those of all sites."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,7 @@ class Heartbeat:
     step: int
     interval: float
     behind: bool
+    asks: bool
 
 
 class Heartbeats:
@@ -51,6 +53,8 @@ class Heartbeats:
         self.folder = folder
         self.is_behind = False
         """Whether this site asks for longer rounds, in order to catch up."""
+        self.asks = False
+        """Whether this site asks for a fresh snapshot."""
         self.has_heard_others = False
         """Whether another site has written a heartbeat while this one was looking."""
         self._numbers = count()
@@ -73,6 +77,8 @@ class Heartbeats:
                 name = f"{self.site}.{number}.{step()}.{milliseconds}"
                 if self.is_behind:
                     name += _BEHIND
+                if self.asks:
+                    name += _ASKS
                 self._own.add(name)
                 await self.client.write(f"{self.folder}/{name}", b"")
                 if not self.is_behind:  # an outage or a snapshot says nothing about later heartbeats
@@ -107,7 +113,7 @@ class Heartbeats:
             listed.add(number)
             if name not in self._names or number not in self._last:
                 self._last[number] = Heartbeat(
-                    now(), int(match["step"]), int(match["ms"]) / 1000, bool(match["behind"])
+                    now(), int(match["step"]), int(match["ms"]) / 1000, bool(match["behind"]), bool(match["asks"])
                 )
                 new.append(self._last[number])
         self._last = {number: last for number, last in self._last.items() if number in listed}
@@ -128,6 +134,15 @@ class Heartbeats:
             for number, last in self._last.items()
             if last.behind and self._listed - last.seen < max(BEHIND_SILENCE, SILENCE * last.interval)
         }
+
+    def asking(self) -> set[int]:
+        """Return those of :meth:`behind` that ask for a fresh snapshot."""
+        return {number for number in self.behind() if self._last[number].asks}
+
+    def training(self) -> set[int]:
+        """Return the other sites that were alive at the last listing, and not behind."""
+        alive = self.living(BEHIND_SILENCE) | (self._last.keys() - self.overdue(self._listed))
+        return alive - self.behind()
 
     def living(self, silence: float) -> set[int]:
         """Return the other sites with a new heartbeat within so many seconds before the last listing."""

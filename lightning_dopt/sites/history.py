@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import count
 
 from lightning_dopt.errors import as_refusal
@@ -12,12 +13,14 @@ from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import DamagedError
 from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_in
 
-from . import added, anchors, pretrained, snapshots, trees
+from . import added, anchors, fitting, pretrained, shortcuts, snapshots, trees
 from .anchors import Anchor
 from .fragments import FlatFragment
+from .heartbeats import Heartbeats
 from .joining import WaitReminder, polled
 from .layout import Round
 from .member import Member, Messages
+from .own_copy import Saved
 from .pretrained import Lookup
 from .results import Result
 from .snapshots import Blob
@@ -60,6 +63,13 @@ class History:
         """The records that have brought the model of a returning site, for as long as the store keeps that."""
         self.continues: Record | None = None
         """The record that had ended the run, if this site continues it."""
+        self.heartbeats = Heartbeats(self.client, member.site)
+        self.is_loaded = False
+        """Whether the anchors are those of :attr:`head`, as far as this site knows."""
+        self.breaks = 0
+        """Times that the anchors were replaced or averaged with a whole model, rather than moved by a change."""
+        self.first_upload: tuple[Record, list[Blob]] | None = None
+        """The first record with its snapshot, if this site is to upload that during training."""
 
     @property
     def stopped(self) -> bool:
@@ -80,8 +90,8 @@ class History:
             return None
         return self.member.report(self.calendar, has_ended)
 
-    async def begin(self, creator: bool) -> None:
-        """Start the run from this site's weights if no site has, and load its present state."""
+    async def begin(self, creator: bool, saved: Saved | None = None) -> None:
+        """Start the run from this site's weights if no site has, and load its present state, from a ``saved`` one on."""
         first = await read_record(self.client, self.member.start)
         if first is None and not (self.member.decides and creator):
             first = await self._wait_for_start()
@@ -89,10 +99,58 @@ class History:
             first = await self._propose_start()
         if first.snapshot == self.member.site:
             self._move_to(first)
-        else:
+        elif saved is None or not await self._holds(saved.head) or not await self.continue_from(saved):
+            await self._begin_without_copy(first)
+        has_loaded = self.breaks > 0
+        await self.catch_up(may_load=not has_loaded and (self.member.is_large or saved is not None))
+
+    async def continue_from(self, saved: Saved, as_placeholder: bool = False) -> bool:
+        """Take the state in this machine's own copy, without the store. Return ``False`` if it is damaged, or not the run's.
+
+        With ``as_placeholder``, a model that was trained alone is taken too. :meth:`catch_up` then replaces it.
+        """
+        is_shared = saved.apart is None
+        if saved.head is None or not (is_shared or as_placeholder):
+            return False
+        if not await saved.load(self.anchors, self.member.layout):
+            return False
+        self._move_to(saved.head)
+        self.is_loaded = is_shared
+        return True
+
+    async def verify(self) -> None:
+        """Let :meth:`catch_up` load the run again if the store has lost :attr:`head`, as after a power cut."""
+        self.is_loaded &= await self._holds(self.head)
+
+    async def _holds(self, record: Record | None) -> bool:
+        if record is None:
+            return False
+        stored = await read_record(self.client, record.step, expected=True)
+        return stored is not None and stored.digest == record.digest
+
+    async def _begin_without_copy(self, first: Record) -> None:
+        member = self.member
+        known = await asyncio.to_thread(self._hashes)
+        if list(first.hashes) != known:
             # Fragments that this site has already, as after the same seed, are not downloaded.
-            await self._load(self.member.start, await asyncio.to_thread(self._hashes))
-        await self.catch_up()
+            await self._load_cheapest(known)
+            return
+        self._move_to(first)
+        if not first.compact:
+            return
+        await self._round(first)
+        # With pretrained weights the parts are small, and may differ between sites.
+        if not first.exact and not await snapshots.exists_from(self.client, member.start, member.start):
+            self.first_upload = first, await self.blobs()
+
+    async def _round(self, first: Record) -> None:
+        for anchor in self.anchors.values():
+            await asyncio.to_thread(anchor.round, first.exact)
+
+    async def _load_cheapest(self, known: Sequence[str] = ()) -> None:
+        if self.member.compacts:
+            await shortcuts.snapshot_to_load(self.member, self.heartbeats, None)
+        await self._load(self.member.start, known)
 
     def _hashes(self) -> list[str]:
         return [snapshots.digest_of(trees.stream(anchor.shared())) for anchor in self.anchors.values()]
@@ -114,7 +172,31 @@ class History:
                 return first
 
     async def _propose_start(self) -> Record:
-        """Upload this site's weights as the first snapshot, and return the first record, which may be another site's."""
+        """Propose this site's weights as the first model, and return the first record, which may be another site's."""
+        member = self.member
+        lookup = self.pretrained()
+        proposal = Record(member.start, reached=member.start, snapshot=member.site, time=round(time.time(), 1))
+        if member.is_large:
+            proposal = replace(proposal, hashes=tuple(await asyncio.to_thread(self._hashes)))
+        if member.home_transfer:
+            proposal = replace(proposal, setting=replace(fitting.first_setting(member.start), bits=1))
+        # At a host, this machine's own copy keeps the model until the upload is complete.
+        if member.compacts and self.client.store.pushes and not member.hosts:
+            exact = {*member.unmoving, *await asyncio.to_thread(self._pretrained_names, lookup)}
+            proposal = replace(proposal, compact=True, exact=tuple(sorted(exact)))
+        else:
+            await self._upload_first(lookup)
+        first = parse_record(await member.decide(at("rounds", member.start), proposal.encode()))
+        if first.compact and first.snapshot == member.site:
+            await self._round(first)
+            blobs = await snapshots.blobs_of(self.anchors.values(), self.client.warn, lookup, packs=True)
+            self.first_upload = first, blobs
+        return first
+
+    def _pretrained_names(self, lookup: Lookup) -> list[str]:
+        return [name for anchor in self.anchors.values() for name in anchor.shared(lookup).get("pretrained", ())]
+
+    async def _upload_first(self, lookup: Lookup) -> None:
         member = self.member
 
         async def show_life() -> None:
@@ -125,15 +207,14 @@ class History:
 
         signs = asyncio.ensure_future(show_life())
         try:
-            await snapshots.write(self.client, member.start, member.site, await self.blobs(self.pretrained()))
+            blobs = await snapshots.blobs_of(self.anchors.values(), self.client.warn, lookup)
+            await snapshots.write(self.client, member.start, member.site, blobs)
         finally:
             signs.cancel()
-        proposal = Record(member.start, reached=member.start, snapshot=member.site, time=round(time.time(), 1))
-        return parse_record(await member.decide(at("rounds", member.start), proposal.encode()))
 
-    async def blobs(self, lookup: Lookup = pretrained.nothing) -> list[Blob]:
-        """Return the content of a snapshot at :attr:`head`, without the tensors that ``lookup`` has."""
-        return await snapshots.blobs_of(self.anchors.values(), self.client.warn, lookup)
+    async def blobs(self) -> list[Blob]:
+        """Return the content of a snapshot at :attr:`head`."""
+        return await snapshots.blobs_of(self.anchors.values(), self.client.warn, pretrained.nothing, self.head.compact)
 
     def fingerprint(self) -> tuple[float, ...]:
         """Return the fingerprint of the anchors that the next round changes."""
@@ -178,15 +259,28 @@ class History:
         self._move_to(record)
         if record.merged is not None:
             self.merges.append(record)
+        if record.is_written or (record.merged is not None and not record.merged.difference):
+            self.breaks += 1
         self.on_record(result)
         return True
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, may_load: bool | None = None) -> None:
         """Apply all rounds that are closed.
+
+        Args:
+            may_load: Whether a snapshot is taken if that costs fewer bytes; by default for a large model.
 
         Raises:
             TimeoutError: the run closes rounds faster than this site replays them.
         """
+        if may_load is None:
+            may_load = self.member.is_large
+        if not self.is_loaded:
+            await self._load_cheapest()
+        elif may_load and await read_record(self.client, self.round.step) is not None:
+            step = await shortcuts.snapshot_to_load(self.member, self.heartbeats, self.head)
+            if step is not None and step > self.head.step:
+                await self._load(self.member.start)
         goal = self.head.step
         nearest = float("inf")
         passes = 0
@@ -249,6 +343,7 @@ class History:
                         added.match_snapshot(self.member.layout, self.anchors, files)
                         await snapshots.restore(self.anchors.values(), files, self.pretrained())
                     self._move_to(record)
+                    self.breaks += 1
                     return
                 except DamagedError as error:
                     problem = error
@@ -264,4 +359,5 @@ class History:
         following = self.member.layout.round_after(record)
         self.head = record
         self.round = following
+        self.is_loaded = True
         self.changing = False

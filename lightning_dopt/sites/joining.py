@@ -15,11 +15,12 @@ from typing import Any, TypeVar
 
 from lightning_dopt._earlier.defaults import as_begun
 from lightning_dopt._utils.identity import difference, identity
-from lightning_dopt.errors import RefusalError
+from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.plan import Plan
+from lightning_dopt_command.store import places, series
 from lightning_dopt_command.store.client import Client, now
 from lightning_dopt_command.store.log import FORMAT, FOUNDER, MODEL, RUN, open_run, run_object, to_json
-from lightning_dopt_command.store.stores import NoCreateError, Store
+from lightning_dopt_command.store.stores import FolderStore, NoCreateError, Store
 
 from .options import OWNER, SiteOptions
 
@@ -27,6 +28,8 @@ T = TypeVar("T")
 
 FIRST_CONTACT = 20.0
 """Seconds for which the first request is repeated: a wrong address should not take the whole timeout."""
+MACHINE = "machine.json"
+"""The object in a machine's own copy with what it has learned on entering the run."""
 
 
 class WaitReminder:
@@ -80,6 +83,18 @@ class RunEntry:
     """The format of the run."""
     founder: str | None = field(default=None, kw_only=True)
     """The name of the site that trains at the host, if one does."""
+    copy: Client | None = field(default=None, kw_only=True)
+    """Reads this machine's own copy of the run, if it has entered by that because the store is silent."""
+
+    @property
+    def source(self) -> Client:
+        """The client from which the description of the run can be read now."""
+        return self.copy or self.client
+
+    @property
+    def hosts(self) -> bool:
+        """Whether this site trains at the host."""
+        return self.founder == self.options.name
 
     @property
     def has_calendar(self) -> bool:
@@ -133,13 +148,13 @@ async def enter(
     entry = RunEntry(client, options, -1, token or secrets.token_hex(4))
     client.jitter.seed(entry.token)
     client.say = lambda line: say(f"machine {options.name}: {line}")
+    run = None
     if options.folder is not None:
         # The launcher has checked the address, and the host may be away for any time.
         client.gives_up = False
-        founder = await client.read_as_stored(FOUNDER)
-        if founder is not None:
-            entry.founder = founder.decode(errors="replace").strip()
-    run = await _open_or_create_run(entry, plan)
+        run = await _reach_or_open_copy(entry)
+    if run is None:
+        run = await _open_or_create_run(entry, plan)
     entry.format = run["format"]
     entry.defaults = _match_plan(store.url, run, plan)
     for option in ("shares", "closer"):
@@ -147,12 +162,68 @@ async def enter(
         if run[option] != own:
             raise RefusalError(f"{OWNER}({option}={own!r}): the run at {store.url} has {option}={run[option]!r}")
     client.establish(RUN)
-    entry.number = await _claim_number(client, options)
+    if entry.copy is None:
+        entry.number = await _claim_number(client, options)
     if options.shares is not None and entry.number >= options.shares:
         client.warn(
             f"all {options.shares} shares have been claimed; it reads share {entry.number % options.shares} as well"
         )
     return entry
+
+
+async def _reach_or_open_copy(entry: RunEntry) -> dict[str, Any] | None:
+    """Wait for the first answer of the store. If it is silent, return the manifest in this machine's own copy instead."""
+    client = entry.client
+    asking = asyncio.ensure_future(client.read_as_stored(FOUNDER))
+    try:
+        while not asking.done():
+            await asyncio.wait([asking], timeout=0.25)
+            if not asking.done() and client.is_cut_off:
+                if run := await _open_copy(entry):
+                    return run
+                break
+        if (founder := await asking) is not None:
+            entry.founder = founder.decode(errors="replace").strip()
+        return None
+    finally:
+        asking.cancel()
+
+
+async def _open_copy(entry: RunEntry) -> dict[str, Any] | None:
+    options = entry.options
+    folder = places.own_copy(series.address_of(str(options.folder), 1))
+    if folder is None:
+        return None
+    copy = Client(FolderStore(folder), 0.0, entry.client.warn)
+    try:
+        run = await open_run(copy, options.secret)
+        machine = json.loads(await copy.read(MACHINE) or b"{}")
+        if run is None or machine.get("name") != options.name or await copy.read(MODEL) is None:
+            return None
+    except OSError:  # loading the copy will name the damaged file
+        return None
+    entry.copy = copy
+    entry.number = machine["number"]
+    entry.founder = machine["founder"]
+    entry.client.envelope = copy.envelope
+    entry.client.timeout = options.timeout
+    return run
+
+
+async def confirm(entry: RunEntry) -> None:
+    """Wait for the store, and check that it has the run that this site has entered by its own copy.
+
+    Raises:
+        OSError: it has another one. A restart mends that.
+    """
+    if entry.copy is None:
+        return
+    client = entry.client
+    has_same_model = await client.read_as_stored(MODEL) == await entry.copy.read_as_stored(MODEL)
+    if not has_same_model or await _claim_number(client, entry.options) != entry.number:
+        line = "the run was replaced or taken back, so this machine's work alone is not merged; start it again"
+        raise as_refusal(OSError(f"{client.store.url}: {line}"))
+    entry.copy = None
 
 
 async def _open_or_create_run(entry: RunEntry, plan: Plan) -> dict[str, Any]:
@@ -204,7 +275,7 @@ def _first_site(entry: RunEntry) -> str:
 async def model_of_run(entry: RunEntry, own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the description of the run's model, which is this site's ``own`` if it is the first."""
     client = entry.client
-    content = await client.read_whole(MODEL)
+    content = await entry.source.read_whole(MODEL)
     if content is None and entry.may_found:
         content = await entry.decide(MODEL, to_json(own))
     while content is None:

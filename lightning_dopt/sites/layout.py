@@ -22,7 +22,7 @@ from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt_command.store.log import Record, Setting
 
-from . import fitting
+from . import compact, fitting
 from .fragments import FlatFragment, Shapes, StoredPiece
 from .options import OWNER
 
@@ -265,6 +265,16 @@ class Layout:
         anchors = sum(fragment.numel for fragment in self.fragments)
         outer_state = sum(fragment.numel for fragment in self.fragments if fragment.sync.outer is not None)
         return (anchors + outer_state) * self.dtype.itemsize
+
+    @property
+    def numel(self) -> int:
+        """Number of values in all anchors."""
+        return sum(fragment.numel for fragment in self.fragments)
+
+    @property
+    def compact_bytes(self) -> int:
+        """Rough size of a compact snapshot."""
+        return round(self.numel * sum(map(compact.bytes_per_value, (compact.WEIGHT_BITS, compact.MOMENTUM_BITS))))
 
     def describe(self) -> dict[str, Any]:
         """Return the description of this layout for ``model.json``, as plain data."""

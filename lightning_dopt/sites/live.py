@@ -105,6 +105,25 @@ class Live:
                 self.work[fragment] = FragmentWork()
                 await self.write(fragment, anchor.values)
 
+    async def rebase(self, anchor: Anchor, before: Tensor, kept: float) -> None:
+        """Continue from an anchor, with a share of the unsent steps, which began at the values ``before``."""
+        fragment = anchor.fragment
+        work = self.work[fragment]
+        if work.written:
+            return
+        self.work[fragment] = FragmentWork(kept * work.samples, math.ceil(kept * work.steps))
+        values = anchor.values
+        if kept and not fragment.buffers:
+            values = (await self.read(fragment)).sub_(before).mul_(kept).add_(anchor.values)
+        await self.write(fragment, values)
+
+    async def reset(self, anchors: Mapping[FlatFragment, Anchor]) -> None:
+        """Drop all that this site has of its own, also weights that the user's code has written."""
+        for fragment, anchor in anchors.items():
+            self.work[fragment] = FragmentWork()
+            anchor.clear_feedback()
+        await self.restart(anchors)
+
     async def state_of(self, anchor: Anchor, copies: bool, copies_live: bool) -> dict[str, Any]:
         """Return what only this site has of a fragment; see :meth:`~.site.Site.state_dict`."""
         fragment = anchor.fragment

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
+import torch
 from torch import Tensor
 
 from lightning_dopt_command.store.calendar import ON_REQUEST, Calendar, LoopReport
 from lightning_dopt_command.store.client import Busy
 from lightning_dopt_command.store.log import Offer, OfferKey, Record, at
 
-from . import anchors
+from . import anchors, compact
 from .fragments import StoredPiece
 from .joining import RunEntry
 from .layout import Layout
@@ -18,6 +21,10 @@ from .snapshots import Blob, needed
 
 Messages = dict[OfferKey, dict[int, Tensor]]
 """Messages by offer, and by piece."""
+HOME_SECONDS = 13.4
+"""Seconds in which a home link, with 10 Mbit/s, uploads :attr:`Member.small_bytes`."""
+NOTICEABLE = 0.5
+"""Seconds for a message of one bit on a home link, from which rounds allow for links that have not been measured."""
 
 
 @dataclass
@@ -41,6 +48,41 @@ class Member(RunEntry):
     """The calendar with which it has begun or continued the run, by the step of the record before."""
     unfrozen: list[Blob] = field(default_factory=list)
     """The anchors that this site asks to add. It need not download equal ones of another site."""
+    frozen: Collection[str] = ()
+    """The weights that have anchors, and are frozen now."""
+    rate: float = 0.0
+    """See :attr:`Offer.rate`."""
+    small_bytes: float = math.inf
+    """The size of a snapshot up to which a model travels whole. The rules for larger ones measure in this unit."""
+
+    @property
+    def is_large(self) -> bool:
+        """Whether whole models are kept off the link."""
+        return self.format >= 3 and self.layout.snapshot_bytes > self.small_bytes
+
+    @property
+    def compacts(self) -> bool:
+        """Whether snapshots are compact. A plan with fixed rounds promises a result that does not depend on their times."""
+        return self.is_large and self.layout.fitted and self.layout.dtype == torch.float32
+
+    @property
+    def home_rate(self) -> float:
+        """The upload of a home link, in bytes per second."""
+        return self.small_bytes / HOME_SECONDS
+
+    @property
+    def home_transfer(self) -> float:
+        """The :attr:`Offer.transfer` that is assumed for an unknown link; 0 if it does not matter."""
+        if not (self.is_large and self.layout.fitted):
+            return 0.0
+        seconds = self.layout.numel * compact.bytes_per_value(1) / self.layout.rounds_per_period / self.home_rate
+        return seconds if seconds > NOTICEABLE else 0.0
+
+    @property
+    def unmoving(self) -> tuple[str, ...]:
+        """The weights that this site does not train at present."""
+        without_rate = (name for fragment in self.layout.fragments for name in fragment.sender.without_rate)
+        return tuple(sorted({*self.frozen, *without_rate}))
 
     @property
     def site(self) -> str:
@@ -54,7 +96,7 @@ class Member(RunEntry):
     def report(self, calendar: Calendar | None = None, has_ended: bool = False) -> LoopReport:
         """Return :attr:`progress` as an offer has it, without the decisions that the calendar knows."""
         assert self.progress is not None
-        report = replace(self.progress, hosts=self.founder == self.options.name)
+        report = replace(self.progress, hosts=self.hosts)
         if calendar is None or report.decided_at <= calendar.decided_at or not report.decisions:
             report = replace(report, decisions="", decided_at=0)
         if calendar is not None and has_ended and self.ends_run(calendar):

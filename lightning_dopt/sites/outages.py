@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
+
+from lightning_dopt_command.store.log import Offer
 
 from . import added
 from .alone import Alone, Apart
+from .live import FragmentWork
 from .patience import SilentStoreError
 from .reunion import Reunion
 from .rounds import PendingRound, StoreRounds
@@ -65,6 +69,7 @@ class Outages:
     def start(self, alone: Alone, unfinished: Coroutine[Any, Any, None] | None = None) -> None:
         """Train this model from now on. The return to the run begins with the ``unfinished`` work."""
         self.alone = alone
+        alone.usual = self.history.head.usual
         self.pace.stop_watching()
         self.pace.is_alone = True
         reunion = Reunion(alone, self.rounds.sender, self.counter)
@@ -82,34 +87,54 @@ class Outages:
 
     async def take_due(self) -> None:
         """Take the rounds up to the present step."""
-        assert self.alone is not None
-        while self.alone.round.step <= self.counter.step:
-            await self._take_round(self.alone)
+        alone = self.alone
+        assert alone is not None
+        assert self._reunion is not None
+        if alone.is_dropped:  # further steps would only lengthen its wait for the run
+            with suppress(SilentStoreError):
+                await self.rounds.patience.for_a_round(self._reunion)
+        alone.follow_link(self.counter.step, self.client.is_cut_off)
+        async with alone.stepping:
+            while not alone.holds and alone.round.step <= self.counter.step:
+                await self._take_round(alone)
 
     async def take_last(self) -> None:
-        """Bring the last steps into the site's own model."""
-        assert self.alone is not None
-        while self.live.has_work:
-            await self._take_round(self.alone)
+        """Bring the last steps into the site's own model, unless that is on its way to the run."""
+        alone = self.alone
+        assert alone is not None
+        async with alone.stepping:
+            while self.live.has_work and (self.has_given_up or not alone.holds):
+                await self._take_round(alone)
 
     async def _take_round(self, alone: Alone) -> None:
+        work = self.live.take_work(alone.round.fragments)
+        if (work.samples or work.written) and not await self._step_if_sound(alone, work):
+            await self.live.reset(alone.anchors)
+            self.rounds.standing.reset(self.rounds.member.options.name, self.counter.step)
+            work = FragmentWork()
+        alone.advance(work.samples, self.counter.step)
+
+    async def _step_if_sound(self, alone: Alone, work: FragmentWork) -> bool:
+        """Take the outer step of a round. Return ``False`` instead if the change is not finite, or far too large."""
         step = self.counter.step
-        fragments = alone.round.fragments
-        work = self.live.take_work(fragments)
-        finite = True
-        if work.samples or work.written:
-            # The run may have added fragments meanwhile.
-            for fragment in filter(alone.anchors.__contains__, fragments):
-                values = await self.live.read(fragment)
-                still = added.names_at(self.rounds.freezing.still({fragment: values}, alone.anchors), [fragment])
-                finite &= await alone.outer_step(fragment, values, step, work.written, still)
-                await self.live.write(fragment, alone.anchors[fragment].values)
-        samples = work.samples
-        if not finite:
-            samples = 0.0
-            self.rounds.standing.spoiled = True
-        self.rounds.standing.checked(finite, self.rounds.member.options.name, step)
-        alone.advance(samples, step, self.client.is_cut_off)
+        member = self.rounds.member
+        standing = self.rounds.standing
+        # The run may have added fragments meanwhile.
+        fragments = filter(alone.anchors.__contains__, alone.round.fragments)
+        live = {fragment: await self.live.read(fragment) for fragment in fragments}
+        if not all(alone.anchors[fragment].is_finite(values, work.written) for fragment, values in live.items()):
+            self.client.warn(f"step {step}: its change is left out: not finite")
+            return False
+        change = Offer(member.site, member.options.name, step, steps=work.steps, written=work.written, rate=member.rate)
+        if excess := await asyncio.to_thread(alone.excess, change, live):
+            standing.warn_of_excess(change.name, step, excess)
+            return False
+        for fragment, values in live.items():
+            still = added.names_at(self.rounds.freezing.still({fragment: values}, alone.anchors), [fragment])
+            await alone.outer_step(fragment, values, step, work.written, still)
+            await self.live.write(fragment, alone.anchors[fragment].values)
+        standing.resets = 0
+        return True
 
     # ------------------------------------------------------------------ returning
 
@@ -134,11 +159,28 @@ class Outages:
         assert self._reunion is not None
         self._reunion.result()  # raises its error
         self._reunion = None
+        alone = self.alone
+        assert alone is not None
         self.alone = None
         self.pace.is_alone = False
         for anchor in self.history.anchors.values():
             anchor.clear_feedback()
-        await self.live.restart(self.history.anchors)
+        await self._keep_unsent_steps(alone)
+        self.rounds.standing.spoiled |= alone.is_spoiled
         await self.rounds.snapshots.follow_order()
         self.counter.jump_to(self.history.head.reached)
         self.pace.watch(late=True)
+
+    async def _keep_unsent_steps(self, alone: Alone) -> None:
+        """Move the steps since the last rounds alone onto the run's model, if they are few, or as far as no site has repeated them."""
+        held = self.counter.step - alone.step
+        kept = 1.0
+        if alone.is_dropped or not alone.holds:
+            kept = 0.0
+        elif held > alone.round.period:
+            kept = min(alone.lead / held, 1.0)
+        for fragment, anchor in self.history.anchors.items():
+            if fragment in alone.anchors:
+                await self.live.rebase(anchor, alone.anchors[fragment].values, kept)
+            else:
+                await self.live.restart({fragment: anchor})

@@ -10,6 +10,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from torch import Tensor
 
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar
-from lightning_dopt_command.store.client import Client, now
+from lightning_dopt_command.store.client import Client, DamagedError, now
 from lightning_dopt_command.store.log import Record, at, parse_record, step_of, to_json
 from lightning_dopt_command.store.stores import FolderStore
 
@@ -27,7 +28,7 @@ from . import added, snapshots, states
 from .alone import Apart
 from .anchors import Anchor
 from .fragments import LARGEST, FlatFragment
-from .joining import RunEntry
+from .joining import MACHINE, RunEntry
 from .layout import Layout
 from .pretrained import Lookup, nothing
 from .snapshots import Blob
@@ -37,7 +38,7 @@ EVERY = 60.0
 """Fewest seconds between two copies during training."""
 COST = 0.02
 """Largest part of the time that they may take."""
-_APART = "apart"
+_APART, _HEAD = "apart", "head"
 _TIMEOUT = 10.0  # a local disk that fails does not recover
 
 
@@ -51,40 +52,74 @@ class Saved:
     record: Record
     apart: Apart | None
     """``None`` unless the machine was training alone."""
+    head: Record | None
+    """The last record of the run that the machine had applied; ``None`` in a copy of an earlier release."""
+    is_damaged: bool = False
 
-    async def load(self, anchors: dict[FlatFragment, Anchor], layout: Layout | None = None) -> None:
-        """Give anchors the saved state, and remove those that it lacks. The ``layout`` of a new run gets its fragments."""
-        async with snapshots.downloaded(self.client, at("snapshots", self.record.step, self.record.snapshot)) as files:
-            if layout is not None:
-                added.match_snapshot(layout, anchors, files)
-            for fragment in list(anchors)[len(files) :]:
-                del anchors[fragment]
-            await snapshots.restore(anchors.values(), files, nothing)
+    async def load(self, anchors: dict[FlatFragment, Anchor], layout: Layout | None = None) -> bool:
+        """Give anchors the saved state, and remove those that it lacks. A ``layout`` gets its fragments.
+
+        Returns:
+            ``False`` if the state is damaged. The anchors are as they were then.
+        """
+        if self.is_damaged:
+            return False
+        index = at("snapshots", self.record.step, self.record.snapshot)
+        try:
+            async with snapshots.downloaded(self.client, index) as files:
+                if layout is not None:
+                    added.match_snapshot(layout, anchors, files)
+                for fragment in list(anchors)[len(files) :]:
+                    del anchors[fragment]
+                await snapshots.restore(anchors.values(), files[: len(anchors)], nothing)
+        except DamagedError as error:
+            self.is_damaged = True
+            _pass_over(self.client, error)
+        return not self.is_damaged
 
 
 def _client(entry: RunEntry, folder: Path) -> Client:
     return Client(FolderStore(folder), _TIMEOUT, entry.client.warn)
 
 
+def _pass_over(client: Client, error: DamagedError) -> None:
+    client.warn(f"cannot use its own copy of the model: {error}")
+
+
 async def saved_in(entry: RunEntry, folder: Path) -> Saved | None:
-    """Return the newest state in the copy of one run; ``None`` if it has none.
+    """Return the newest state in the copy of one run; ``None`` if it has none, or if that is damaged.
 
     Raises:
         ValueError: the copy is sealed with another secret.
     """
     client = _client(entry, folder)
-    if await log.open_run(client, entry.options.secret) is None:
-        return None
-    steps = log.steps_in(await client.names("rounds"))
-    if not steps:
-        return None
-    step = steps[-1]
+    try:
+        # The first read reports damage at once, while opening would wait for it to pass.
+        if await client.read(log.RUN) is None or await log.open_run(client, entry.options.secret) is None:
+            return None
+        steps = log.steps_in(await client.names("rounds"))
+        if steps:
+            return await _saved_at(client, steps[-1])
+    except DamagedError as error:
+        _pass_over(client, error)
+    return None
+
+
+async def _saved_at(client: Client, step: int) -> Saved:
     record = parse_record(await snapshots.needed(client, at("rounds", step)))
-    model = json.loads(await snapshots.needed(client, log.MODEL))
-    apart = await client.read(at(_APART, step, record.snapshot))
-    if apart is None:
-        return Saved(client, model, record, None)
-    return Saved(client, model, record, Apart(**json.loads(apart)))
+    saved = Saved(client, json.loads(await snapshots.needed(client, log.MODEL)), record, None, None)
+    if apart := await client.read(at(_APART, step, record.snapshot)):
+        saved.apart = Apart(**json.loads(apart))
+    if head := await client.read(at(_HEAD, step, record.snapshot)):
+        saved.head = replace(parse_record(head), digest=record.parent)
+    return saved
+
+
+async def of_run(entry: RunEntry, run: str) -> Saved | None:
+    """Return the state that this machine has saved last of the run with this creator."""
+    if entry.options.folder is None:
+        return None
+    return await saved_in(entry, entry.options.folder / "own" / run)
 
 
 async def newest(entry: RunEntry) -> Saved | None:
@@ -122,7 +157,13 @@ class OwnCopy:
 
     async def describe_run(self, own: Lookup = nothing) -> None:
         """Copy what never changes. The constants appear a little after the run's start; ``own`` may have their tensors."""
+        entry = self.entry
         await self._copy([log.RUN, log.MODEL])
+        machine = {"name": entry.options.name, "number": entry.number, "founder": entry.founder}
+        try:
+            await self._client.write(MACHINE, to_json(machine))
+        except OSError as error:
+            self._warn(error)
         client = self.entry.client
         pause = 0.5
         while not (sites := await snapshots.sites_with_constants(client)):
@@ -158,9 +199,16 @@ class OwnCopy:
                 for part in range(index["parts"][number]):
                     await self._client.write(f"{log.CONSTANT_PARTS}/{site}/{number}.{part}", file.read(LARGEST))
 
+    async def _has_whole(self, key: str) -> bool:
+        # The description of the run is never sealed.
+        client = _client(self.entry, self.folder) if key == log.RUN else self._client
+        with suppress(OSError):
+            return await client.read(key) is not None
+        return False
+
     async def _copy(self, keys: Iterable[str]) -> None:
         for key in keys:
-            if (self.folder / key).exists():
+            if await self._has_whole(key):
                 continue
             data = await self.entry.client.read_as_stored(key)
             if data is None:
@@ -172,16 +220,18 @@ class OwnCopy:
                 return
 
     async def save(
-        self, anchors: Iterable[Anchor], step: int, apart: Apart | None, calendar: Calendar | None = None
+        self, anchors: Iterable[Anchor], step: int, apart: Apart | None, calendar: Calendar | None, head: Record
     ) -> None:
         """Take the state of the anchors, and write it in the background."""
         await self.wait()
         began = now()
         blobs = await snapshots.blobs_of(anchors, self._client.warn)
+        notes = {_HEAD: head.encode()}
         # The counts are copied now, since later rounds change them during the write.
-        counts = None if apart is None else asdict(apart)
-        record = Record(step, reached=step, calendar=calendar)
-        self._writing = self.tasks.spawn(self._write(blobs, record, counts, began))
+        if apart is not None:
+            notes[_APART] = to_json(asdict(apart))
+        record = Record(step, head.digest, reached=step, calendar=calendar)
+        self._writing = self.tasks.spawn(self._write(blobs, record, notes, began))
 
     async def save_state(self, step: int, name: str, tensors: Mapping[str, Tensor]) -> None:
         """Write tensors without anchors, if there are any; see :mod:`.states`."""
@@ -202,17 +252,17 @@ class OwnCopy:
         if self._writing is not None:
             await asyncio.shield(self._writing)
 
-    async def _write(self, blobs: list[Blob], record: Record, apart: Mapping[str, Any] | None, began: float) -> None:
+    async def _write(self, blobs: list[Blob], record: Record, notes: Mapping[str, bytes], began: float) -> None:
         client = self._client
         step = record.step
         # With a new name, an earlier state of the same step stays whole until the record names this one.
         site = f"{self.entry.number}-{secrets.token_hex(4)}"
         try:
             await snapshots.write(client, step, site, blobs)
-            if apart is not None:
-                await client.write(at(_APART, step, site), to_json(apart))
+            for kind, content in notes.items():
+                await client.write(at(kind, step, site), content)
             await client.write(at("rounds", step), replace(record, snapshot=site).encode())
-            for kind in ("rounds", "snapshots", "parts", _APART):
+            for kind in ("rounds", "snapshots", "parts", _APART, _HEAD):
                 names = await client.names(kind)
                 old = [name for name in names if step_of(name) != step or (kind != "rounds" and site not in name)]
                 await client.delete([f"{kind}/{name}" for name in old])

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from statistics import median, median_high
 
-from lightning_dopt.sync.ladder import FRAGMENTS, INTERVALS
+from lightning_dopt.sync.ladder import BITS, FRAGMENTS, INTERVALS
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer, at, read_record
 
@@ -163,7 +163,9 @@ class Pace:
             offer.step_seconds for offer in head.offers if not fitting.is_too_slow(offer.step_seconds, step_seconds)
         ]
         slowest = max(steps, default=0.0)
-        return replace(timing, grace=timing.grace + due.delay * step_seconds + slowest - min(steps, default=0.0))
+        grace = timing.grace + due.delay * step_seconds + slowest - min(steps, default=0.0)
+        # The first and the last changes of a large model take longer to upload than a round lasts.
+        return replace(timing, grace=grace + max(BITS) * self.member.home_transfer)
 
     def beat(self) -> float:
         """Return the time until this site's next heartbeat."""

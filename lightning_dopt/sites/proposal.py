@@ -10,8 +10,9 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.log import Offer, Record
 
-from . import closing, fitting
+from . import closing, compact, differences, fitting
 from .member import Member
+from .screening import Screen
 
 
 class Proposal:
@@ -23,19 +24,28 @@ class Proposal:
         own: This site's offer.
         offers: The checked offers, on time or late.
         behind: Numbers of the sites that are trying to catch up, according to their heartbeats.
+        asking: Those of them that ask for a fresh snapshot.
     """
 
-    def __init__(self, member: Member, parent: Record, own: Offer, offers: Sequence[Offer], behind: set[int]) -> None:
+    def __init__(
+        self, member: Member, parent: Record, own: Offer, offers: Sequence[Offer], behind: set[int], asking: set[int]
+    ) -> None:
         self.member = member
         self.layout = member.layout
         self.parent = parent
         self.own = own
         self.step = own.step
         self.round = self.layout.round_after(parent)
+        self.asking = asking
+        self.screen = Screen(parent.usual, self.round.fragments, self.layout.rounds_per_period)
+        if member.format >= 3:
+            offers = self.screen.checked(offers, self.step)
         self.offers = offers
         self.on_time = [offer for offer in offers if offer.step == self.step]
         late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
-        self.listed = closing.weighed([*self.on_time, *late], self.step, self.round.period)
+        # A site that has returned from further ahead brings the steps that it took during its upload.
+        most_steps = max(self.round.period, self.step - self.round.earlier)
+        self.listed = closing.weighed([*self.on_time, *late], self.step, most_steps)
         # A run ends with the plain mean.
         is_tail = all(offer.reached < self.step for offer in self.on_time)
         if self.layout.fitted and not is_tail:
@@ -77,6 +87,8 @@ class Proposal:
         if self.member.format < 2:
             return record
         record = self._with_format_2(record)
+        if self.member.format >= 3:
+            record = self._with_format_3(record)
         return replace(record, calendar=self._calendar(record))
 
     def _calendar(self, record: Record) -> Calendar | None:
@@ -131,12 +143,15 @@ class Proposal:
             nbytes = sum(piece.mean_bytes for piece in self.round.pieces)
         else:
             nbytes = sum(piece.of(offer).nbytes for piece in self.round.pieces for offer in self.counted)
-        if self.returning is not None and self.returning.share:
+        if self.returning is not None and self.returning.difference:
+            values = self.layout.numel * len(differences.terms(self.returning))
+            nbytes += round(values * compact.bytes_per_value(differences.BITS))
+        elif self.returning is not None and self.returning.share:
             nbytes += self.layout.snapshot_bytes
         return nbytes
 
     def _needs_snapshot(self, record: Record) -> bool:
-        if record.last:
+        if record.last or self.asking.difference(self.parent.served):
             return True
         # New snapshots would delete the one that a site is downloading, and the rounds that it is about to replay.
         if self.has_site_behind:
@@ -154,10 +169,32 @@ class Proposal:
         if layout.fitted:
             present = layout.setting_after(self.parent)
             setting = fitting.choose(
-                present, layout.slots, self.counted_on_time, record.step_seconds, record.reached, self.has_site_behind
+                present,
+                layout.slots,
+                self.counted_on_time,
+                record.step_seconds,
+                record.reached,
+                self.has_site_behind,
+                self.member.home_transfer,
             )
             record = replace(record, setting=setting)
         if layout.fragments[0].sender.inner != "sgd":
             record = replace(record, replicas=closing.replicas(self.counted))
         without_momentum = tuple(name for fragment in self.round.fragments for name in fragment.without_momentum)
         return replace(record, samples=samples, without_momentum=without_momentum)
+
+    def _with_format_3(self, record: Record) -> Record:
+        """Add the usual size of changes, and what sites need to find their cheapest way into the run."""
+        returns = dict(self.parent.last_returns)
+        if self.returning is not None:
+            returns[self.returning.number] = self.returning.reached
+        # The last model of a run stays as it was trained.
+        if record.snapshot and self.member.compacts and not (record.last or record.is_tail):
+            record = replace(record, compact=True, exact=self.member.unmoving)
+        return replace(
+            record,
+            usual=self.screen.following(self.listed, bool(record.added)),
+            total_bytes=self.parent.total_bytes + self._replay_bytes(record.means),
+            served=tuple(sorted(self.asking)),
+            last_returns=tuple(sorted(returns.items())),
+        )

@@ -14,9 +14,9 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import DamagedError, each
-from lightning_dopt_command.store.log import Offer, Record, at, read_record
+from lightning_dopt_command.store.log import Offer, Record, Term, at, read_record
 
-from . import added, anchors, closing, snapshots, trees
+from . import added, anchors, closing, differences, snapshots, trees
 from .closing import Timing
 from .fragments import LARGEST, FlatFragment, StoredPiece
 from .joining import WaitReminder
@@ -51,7 +51,7 @@ class Result:
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
-        self._returned_model: list[IO[bytes] | None] = []
+        self._returned: dict[Term, list[IO[bytes] | None]] = {}
         self._added: list[IO[bytes]] = []
         self._combining = asyncio.Lock()  # a decoded piece is many times as large as its message
         self._missing = {piece.number: piece for piece in self.pieces}
@@ -62,8 +62,10 @@ class Result:
         Raises:
             DamagedError: an object is missing or damaged.
         """
-        if self.record.merged is not None and not self._returned_model:
-            self._returned_model = await self._model_of(self.record.merged)
+        if self.record.merged is not None:
+            for term in differences.terms(self.record.merged):
+                if term not in self._returned:
+                    self._returned[term] = await self._model_of(term)
         if self.record.added and not self._added:
             self._added = await self._added_anchors()
         if not self.record.counted:
@@ -82,12 +84,12 @@ class Result:
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
-    async def _model_of(self, offer: Offer) -> list[IO[bytes] | None]:
+    async def _model_of(self, term: Term) -> list[IO[bytes] | None]:
         """Return the files with the model of a site that returns from training alone."""
-        blobs = self.member.returned_models.get(offer.model)
-        if offer.site == self.member.site and blobs:
+        blobs = self.member.returned_models.get(term.model)
+        if term.site == self.member.site and blobs:
             return [blob.file for blob in blobs]
-        return await snapshots.download(self.client, at(log.ALONE, offer.model, offer.site))
+        return await snapshots.download(self.client, at(log.ALONE, term.model, term.site))
 
     async def _added_anchors(self) -> list[IO[bytes]]:
         """Return the files with the anchors of the weights that this round adds."""
@@ -126,11 +128,21 @@ class Result:
         for fragment in list(self.directions):
             await asyncio.to_thread(step, fragment)
         if record.merged is not None:
-            # That model lacks the fragments that were added while its site was away.
-            for anchor, file in zip(shared.values(), self._returned_model, strict=False):
+            await asyncio.to_thread(self._merge, shared, record.merged)
+        if record.compact:
+            for anchor in shared.values():
+                await asyncio.to_thread(anchor.round, record.exact)
+
+    def _merge(self, shared: Mapping[FlatFragment, anchors.Anchor], offer: Offer) -> None:
+        for term, files in self._returned.items():
+            # A model lacks the fragments that were added while its site was away.
+            for anchor, file in zip(shared.values(), files, strict=False):
                 assert file is not None
                 with file:
-                    await asyncio.to_thread(anchor.average_with, file, record.merged.share)
+                    if offer.difference and not anchor.fragment.buffers:
+                        differences.add(anchor, file, term.factor)
+                    elif term.site == offer.site:
+                        anchor.average_with(file, offer.share)
 
     def _done(self, piece: StoredPiece) -> None:
         """Free the messages of a combined piece. Their memory shrinks as that of :attr:`directions` is filled."""

@@ -1,43 +1,71 @@
 """The way back into the run of a site that trains alone. It runs in the background, while the site continues to train.
 
 The site catches up, uploads its model, and makes an offer that names it. The record that takes this offer tells all sites to
-average the two models and their outer momenta, each weighted by the samples that only it has seen.
+average the two models, each weighted by the samples that only it has seen. A small model travels whole, with its outer
+momentum, and a large one as a difference (:mod:`.differences`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+import math
+from collections.abc import Awaitable
+from dataclasses import dataclass, replace
 
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import now
 from lightning_dopt_command.store.log import Offer, Record, at
 
-from . import snapshots
+from . import compact, differences, snapshots, trees
 from .alone import Alone, Apart
-from .anchors import IN_MEMORY
+from .anchors import IN_MEMORY, norm_of
+from .fragments import FlatFragment
 from .history import History
+from .screening import Screen
 from .sender import OfferSender
+from .snapshots import Blob
 from .steps import StepCounter
 
 FARTHEST = 1000
 """Steps. If both sides have trained apart for longer, their models are not averaged: the side with fewer samples is dropped."""
-STALE = 0.1
-"""If the link fails again, and the site meanwhile adds this part to the samples of the uploaded model, it uploads a new one."""
+LARGER = 0.55
+"""The weight from which a site's work is the larger one, and is uploaded however long that takes."""
+STANDSTILL = 600.0
+"""Seconds without a round, beyond a period, after which a site stops waiting for the run to reach its step."""
+
+
+def small_bytes() -> float:
+    """Return the size of a snapshot up to which a model travels whole; see :attr:`Member.small_bytes`."""
+    return IN_MEMORY
 
 
 def share_of(apart: Apart, step: int, head: Record) -> tuple[float, str]:
     """Return the weight of a returning site's model in the average with the run's, and the reason if one side is dropped."""
-    others = max(head.samples - apart.shared, 0.0)
     if apart.samples <= 0.0:
         return 0.0, ""
+    share = _share_by_samples(apart, head)
     if min(step, head.reached) - apart.step <= FARTHEST:
-        return apart.samples / (apart.samples + others), ""
+        return share, ""
     reason = f"both sides have trained apart for more than {FARTHEST:,} steps, and the model with more samples is kept"
-    if apart.samples > others:
+    if share > 0.5:
         return 1.0, reason
     return 0.0, reason
+
+
+def _share_by_samples(apart: Apart, head: Record) -> float:
+    return apart.samples / (apart.samples + max(head.samples - apart.shared, 0.0))
+
+
+@dataclass
+class _Upload:
+    """A model that this site has uploaded, and the state of the history when it was taken."""
+
+    offer: Offer
+    apart: Apart
+    base: int
+    breaks: int
+    replaces: str
+    """The reason why it replaces the run's model, if it does."""
 
 
 class Reunion:
@@ -56,7 +84,7 @@ class Reunion:
         self.history: History = sender.history
         self.member = sender.member
         self.client = sender.client
-        self._began = now()
+        self._blank = Offer(self.member.site, self.member.options.name, 0, returns=True)
 
     async def run(self, unfinished: Awaitable[object] | None) -> None:
         """Return when the run has this site's work, or will do without it.
@@ -67,103 +95,202 @@ class Reunion:
         if unfinished is not None:
             await unfinished
         while not await self._attempt():
-            pass
+            self.alone.holds = False
 
     async def _attempt(self) -> bool:
-        """Return ``False`` if the link has failed again meanwhile, so that the site has a newer model to bring."""
-        self.sender.pace.falls_behind()
-        await self.history.catch_up()
+        """Return ``False`` if the uploaded model has become stale, as when the link fails again."""
         alone = self.alone
-        head = self.history.head
-        if self._is_over(head):
-            self._say_dropped("the run ended in the meantime")
+        self.sender.pace.falls_behind()
+        await self.history.verify()
+        await self.history.catch_up()
+        if self._drops_if_over():
             return True
-        share, reason = share_of(alone.apart, self.counter.step, head)
-        if share and self._takes_too_long():
-            share = 0.0
-            reason = "uploading its model would take longer than the outage lasted"
-        if not share:
-            self._say_dropped(reason)
-            # An offer without a model moves the run to this site's step. The site would have to wait for it otherwise.
-            if self.counter.step > self.history.round.following:
-                await self._offer(Offer(self.member.site, self.member.options.name, 0, returns=True), lambda: False)
-            return True
-        return await self._bring_model()
+        await alone.hold(self.counter.step)
+        # This is decided once, before the upload.
+        share, reason = share_of(alone.apart, self.counter.step, self.history.head)
+        if share and await asyncio.to_thread(self._is_outsized):
+            alone.is_spoiled = True
+            await self._take_part(replace(self._blank, problem=log.OUTSIZED))
+            await self._drop("its model has moved far more than the run's changes explain, so its optimizer is reset")
+        elif share and self._takes_too_long(share):
+            await self._drop("uploading its model would take longer than the outage lasted")
+        elif share:
+            return await self._bring_model(reason)
+        elif reason:
+            await self._drop(reason)
+        else:  # all its steps are still in the live weights
+            await self._move_run_here()
+            return alone.holds
+        return True
 
-    def _is_over(self, head: Record) -> bool:
+    @property
+    def _is_ahead(self) -> bool:
+        return self.counter.step > self.history.round.following
+
+    @property
+    def _is_over(self) -> bool:
+        head = self.history.head
         return self.history.stopped or (head.last and head.reached >= self.counter.end)
 
-    def _takes_too_long(self) -> bool:
-        """Return whether the site would lose more by returning than by giving up: what it trains during the upload is lost."""
-        nbytes = self.member.layout.snapshot_bytes
-        return nbytes > IN_MEMORY and nbytes * self.sender.pace.byte_seconds > now() - self._began
+    def _is_outsized(self) -> bool:
+        """Compare the model with the run's history, if that covers the same steps. Each round alone was checked as well."""
+        head = self.history.head
+        alone = self.alone
+        steps = alone.step - alone.apart.step
+        run_steps = head.reached - alone.apart.step
+        if 2 * run_steps < steps or alone.is_written:
+            return False
+        shared = {fragment: self.history.anchors[fragment] for fragment in self._common() if not fragment.buffers}
+        norm = differences.distance({fragment: alone.anchors[fragment] for fragment in shared}, shared)
+        scale = math.hypot(*(norm_of(anchor.values) for anchor in shared.values()))
+        change = replace(self._blank, norm=norm, scale=scale, steps=steps + run_steps, rate=self.member.rate)
+        screen = Screen(head.usual, shared, self.member.layout.rounds_per_period)
+        return not math.isfinite(norm) or screen.excess(change) > 0
 
-    async def _bring_model(self) -> bool:
-        """Upload the site's model and offer it. Return ``False`` if it has become stale meanwhile; see :data:`STALE`."""
+    def _common(self) -> list[FlatFragment]:
+        """Return the fragments of both models. The run may have added some, or lost the record that did."""
+        return [fragment for fragment in self.alone.anchors if fragment in self.history.anchors]
+
+    def _takes_too_long(self, share: float) -> bool:
+        """Return whether the site would lose more by returning than by giving up: others repeat its steps of the upload."""
+        layout = self.member.layout
+        pace = self.sender.pace
+        if layout.snapshot_bytes <= self.member.small_bytes or share > LARGER:
+            return False
+        nbytes: float = layout.snapshot_bytes
+        if self.member.is_large:
+            nbytes = layout.numel * compact.bytes_per_value(differences.BITS)
+        # Giving up also costs the wait for the run to reach this site's step.
+        steps = self.counter.step - self.alone.apart.step + max(self.counter.step - self.history.head.reached, 0)
+        return nbytes * pace.byte_seconds > steps * pace.step_seconds
+
+    # ------------------------------------------------------------------ with its model
+
+    async def _bring_model(self, replaces: str) -> bool:
+        """Upload the site's model, and offer it until a record takes it. Return ``False`` if it becomes stale."""
+        member = self.member
+        upload = await self._upload(replaces)
+        try:
+            while True:
+                await self.history.catch_up(may_load=False)
+                if self._drops_if_over():
+                    return True
+                offer = self._offer_of(upload)
+                if await self._is_stale(upload, offer):
+                    return False
+                if await self._take_part(offer):
+                    self._say_returned(offer, replaces)
+                    return self.alone.holds
+        finally:
+            # This frees the blobs, but keeps the step for the next attempt.
+            member.returned_models = {upload.offer.model: []}
+
+    async def _upload(self, replaces: str) -> _Upload:
         alone = self.alone
         member = self.member
+        history = self.history
         async with alone.stepping:
-            blobs = await snapshots.blobs_of(alone.anchors.values(), self.client.warn)
-            samples = alone.apart.samples
-            samples_cut_off = alone.samples_cut_off
+            apart = replace(alone.apart)
+            if member.is_large:
+                is_final = bool(replaces) or alone.is_written or self.counter.step >= self.counter.end
+                bits = differences.FINE_BITS if is_final else differences.BITS
+                blobs = await asyncio.to_thread(self._difference, bits)
+            else:
+                blobs = await snapshots.blobs_of(alone.anchors.values(), self.client.warn)
         # A second attempt must not replace a model that a record may name.
-        model = max([self.history.head.step, *(step + 1 for step in member.returned_models)])
+        model = max([history.head.step, *(step + 1 for step in member.returned_models)])
         member.returned_models = {model: blobs}
         index = at(log.ALONE, model, member.site)
-        folder = at(log.ALONE_PARTS, model, member.site)
-        await snapshots.write_blobs(self.client, index, folder, blobs, closes=False)
+        await snapshots.write_blobs(self.client, index, at(log.ALONE_PARTS, model, member.site), blobs, closes=False)
+        offer = replace(self._blank, model=model, samples_alone=apart.samples, difference=member.is_large)
+        return _Upload(offer, apart, history.head.step, history.breaks, replaces)
 
-        def is_stale() -> bool:
-            return alone.samples_cut_off - samples_cut_off > STALE * samples
+    def _difference(self, bits: int) -> list[Blob]:
+        blobs = []
+        for fragment in self._common():
+            content = differences.of(self.alone.anchors[fragment], self.history.anchors[fragment], bits)
+            blobs.append(Blob.of(trees.stream(content), self.client.warn))
+        return blobs
 
-        offer = Offer(member.site, member.options.name, 0, returns=True, model=model, samples_alone=samples)
-        await self._offer(offer, is_stale)
-        # This frees the blobs, but keeps the step for the next attempt.
-        member.returned_models = {model: []}
-        return not is_stale()
+    def _offer_of(self, upload: _Upload) -> Offer:
+        share = 1.0 if upload.replaces else _share_by_samples(upload.apart, self.history.head)
+        offer = replace(upload.offer, share=share)
+        if not offer.difference:
+            return offer
+        merges = [record for record in self.history.merges if record.step > upload.base]
+        return replace(offer, corrections=differences.corrections(merges, share))
 
-    async def _offer(self, offer: Offer, is_stale: Callable[[], bool]) -> None:
-        """Make the offer in each round, until a record takes it."""
+    async def _is_stale(self, upload: _Upload, offer: Offer) -> bool:
+        if offer.difference and self.history.breaks != upload.breaks:
+            return True
+        for term in offer.corrections:
+            if await self.client.read_whole(at(log.ALONE, term.model, term.site)) is None:
+                return True
+        return not self.alone.holds
+
+    async def _take_part(self, offer: Offer) -> bool:
+        """Make an offer in the next round, and return whether its record has taken it."""
         history = self.history
-        site = self.member.site
-        while True:
-            await history.catch_up()
-            head = history.head
-            if self._is_over(head):
-                self._say_dropped("the run ended in the meantime")
-                return
-            if is_stale():
-                return
-            share, reason = share_of(replace(self.alone.apart, samples=offer.samples_alone), self.counter.step, head)
-            present = replace(
-                offer,
-                step=history.round.step,
-                reached=self.counter.step,
-                share=share,
-                samples_alone=offer.samples_alone if share else 0.0,
-                parent=head.digest,
-                fingerprint=history.fingerprint(),
-                progress=history.report(),
-            )
-            record, result = await self.sender.round(present, {})
-            await history.apply(record, result)
-            if record.returned == site:
-                self._say_returned(present, reason)
-                return
-            await asyncio.sleep(0)
+        due = history.round
+        offer = replace(
+            offer,
+            step=due.step,
+            reached=history.head.reached if offer.problem else self.counter.step,
+            parent=history.head.digest,
+            fingerprint=history.fingerprint(),
+            progress=history.report(),
+        )
+        record, result = await self.sender.round(offer, {})
+        await history.apply(record, result)
+        await asyncio.sleep(0)
+        if record.returned != offer.site:
+            return False
+        self.alone.lead = max(offer.reached - due.step, 0)
+        return True
 
     def _say_returned(self, offer: Offer, reason: str) -> None:
-        if not offer.share:
-            self._say_dropped(reason)
-        elif reason:
-            self.client.warn(f"reconnected at step {offer.reached}; its model replaces the shared model: {reason}")
+        back = f"reconnected at step {self.counter.step}"
+        if reason:
+            self.client.warn(f"{back}; its model replaces the shared model: {reason}")
         else:
-            self.client.say(
-                f"reconnected at step {offer.reached}; its model was merged with a weight of {offer.share:.0%}"
-            )
+            self.client.say(f"{back}; its model was merged with a weight of {offer.share:.0%}")
+
+    # ------------------------------------------------------------------ without its model
+
+    async def _drop(self, reason: str) -> None:
+        """Give up the work alone. The run must not count those steps, so a site that is ahead waits until others have."""
+        self._say_dropped(reason)
+        history = self.history
+        pace = self.sender.pace
+        if not self._is_ahead:
+            return
+        self.client.say(f"waiting for the run to get from step {history.head.reached} to its own, {self.counter.step}")
+        pace.keeps_up()
+        moved = now()
+        while self._is_ahead and not self._is_over:
+            head = history.head
+            await self.client.store.changed(1.0)
+            await history.catch_up()
+            if history.head is not head:
+                moved = now()
+            elif head.last or now() - moved > STANDSTILL + history.round.period * head.step_seconds:
+                steps = f"steps {head.reached} to {self.counter.step}"
+                self.client.warn(f"no other machine trains, so it continues; the model lacks the {steps}")
+                await self._move_run_here()
+                return
+
+    async def _move_run_here(self) -> None:
+        while self._is_ahead and not self._is_over and not await self._take_part(self._blank):
+            await self.history.catch_up()
+
+    def _drops_if_over(self) -> bool:
+        if self._is_over:
+            self._say_dropped("the run ended in the meantime")
+        return self._is_over
 
     def _say_dropped(self, reason: str) -> None:
-        if reason and self.alone.apart.samples > 0.0:
+        self.alone.is_dropped = True
+        if self.alone.apart.samples > 0.0:
             self.sender.standing.dropped_alone += self.alone.apart.samples
             steps = self.counter.step - self.alone.apart.step
             self.client.warn(

@@ -15,7 +15,7 @@ from itertools import islice, takewhile
 from torch import Tensor
 
 from lightning_dopt.sync.apply import Lerp
-from lightning_dopt.sync.ladder import Rung
+from lightning_dopt.sync.ladder import BITS, Rung
 from lightning_dopt_command.store.log import Offer, Record
 
 from .anchors import fingerprint
@@ -29,6 +29,9 @@ from .sender import OfferSender, Outcome
 from .snapshot_writer import SnapshotWriter
 from .standing import Standing
 from .steps import StepCounter
+
+LONGEST_TAIL = 180.0
+"""Seconds that the last changes of a site may take in 4 bits. Beyond that they have the bits of the rounds before."""
 
 
 @dataclass
@@ -114,6 +117,7 @@ class StoreRounds:
     async def _send(self, due: Round) -> None:
         """Begin the next round that is not pending."""
         self.pace.stop_watching()
+        self.member.frozen = list(self.freezing.frozen)
         fragments = due.fragments
         if any(pending.fragments == fragments for pending in self.pending):
             # The last change of these fragments is still pending, so this offer only says that the site is there.
@@ -164,9 +168,11 @@ class StoreRounds:
         if not self.layout.fitted:
             return offer
         masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes
+        offer = self.pace.with_times(offer)
+        is_slow = self.member.is_large and offer.transfer * max(BITS) * self.layout.rounds_per_period > LONGEST_TAIL
         # No later round would make up for what signs leave out of the last change.
-        signs = due.signs and not masked and not is_tail
-        return replace(self.pace.with_times(offer), signs=signs, masked=masked)
+        signs = due.signs and not masked and (is_slow or not is_tail)
+        return replace(offer, signs=signs, masked=masked)
 
     def _start(self, offer: Offer, values: dict[FlatFragment, Tensor]) -> asyncio.Future[Outcome | None]:
         """Hand an offer to the sender, which takes it through its round in the background."""
@@ -203,6 +209,7 @@ class StoreRounds:
 
         # This comes before the outer step, since it may copy the old anchors.
         sent = self._values_at_send(pending)
+        before_merge = self._anchors_before_merge(pending, record)
         stepped = await self.patience.for_a_round(history.apply(record, outcome.result, compare=True))
         if stepped:
             for fragment in pending.fragments:
@@ -215,9 +222,12 @@ class StoreRounds:
         if not stepped or was_late:
             await self.patience.for_a_round(history.catch_up())
         has_moved_on = history.head is not record
-        # Later rounds, and the model of a returning site, have changed anchors that the merge above has not seen.
-        # Weights that are not finite have spread to all fragments, and would spoil a restored one again.
-        if has_moved_on or record.merged is not None or self.standing.not_finite:
+        if self.standing.is_outsized or self.standing.not_finite:
+            await self._reset()
+        elif before_merge and stepped and not has_moved_on:
+            await self._follow_merge(record, before_merge)
+        elif has_moved_on or record.merged is not None:
+            # Anchors have changed that the merge above has not seen.
             await self.live.restart(history.anchors)
         if pending.work.written and (has_moved_on or not keeps_steps):
             self.client.warn(
@@ -229,6 +239,28 @@ class StoreRounds:
         self.pace.watch(late=was_late)
         self._announce_rung()
 
+    async def _reset(self) -> None:
+        """Continue from the anchors in all fragments: bad weights have spread, and would spoil a restored one again."""
+        if self.standing.is_outsized:
+            await self.live.reset(self.history.anchors)
+        else:
+            await self.live.restart(self.history.anchors)
+        self.standing.reset(self.member.options.name, self.counter.step)
+
+    def _anchors_before_merge(self, pending: PendingRound, record: Record) -> dict[FlatFragment, Tensor]:
+        """Copy the anchors that only a returning model changes in this round. Fitted rounds are long at such a time."""
+        if record.merged is None or not self.layout.fitted:
+            return {}
+        anchors = self.history.anchors
+        return {fragment: anchors[fragment].values.clone() for fragment in anchors if fragment not in pending.fragments}
+
+    async def _follow_merge(self, record: Record, before: dict[FlatFragment, Tensor]) -> None:
+        """Keep the unsent steps, as far as the model that they began from has not been replaced."""
+        assert record.merged is not None
+        kept = min(1.0, 2 * (1.0 - record.merged.share))
+        for fragment, values in before.items():
+            await self.live.rebase(self.history.anchors[fragment], values, kept)
+
     def _keeps_later_steps(self, pending: PendingRound, record: Record, own: Offer | None) -> bool:
         """Return whether the steps since the send stay in the live weights. Otherwise the new anchors replace them."""
         # Weights from before and after a write must not be mixed.
@@ -239,9 +271,7 @@ class StoreRounds:
         return own is None or not own.problem
 
     def _note_result(self, own: Offer | None) -> None:
-        """Tell standing and pace how this site's offer has fared; ``None`` means that it was late."""
-        if self.standing.not_finite:
-            self.standing.spoiled = True
+        """Tell the pace how this site's offer has fared; ``None`` means that it was late."""
         if own is None:
             self.pace.falls_behind()
         elif own.samples:  # an offer without pieces says nothing about the link

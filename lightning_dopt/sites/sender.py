@@ -15,7 +15,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import each, now
 from lightning_dopt_command.store.log import Offer, Record, at, read_record, to_json
 
-from . import snapshots, trees, unmoved
+from . import anchors, snapshots, trees, unmoved
 from .closer import Closer
 from .closing import Timing
 from .fragments import FlatFragment
@@ -42,7 +42,10 @@ class Outcome(NamedTuple):
     def allows_offer_ahead(self, site: str) -> bool:
         """Return whether a site can take part in the next round before it has applied this one."""
         record = self.record
-        is_ordinary = not (record.is_written or record.returned or record.added or record.stopped)
+        is_ordinary = not (record.is_written or record.returned or record.added or record.stopped or record.compact)
+        # Such a site is about to drop the weights from which it has made its later offers.
+        if any(offer.site == site and (offer.excess or offer.problem == log.NOT_FINITE) for offer in record.offers):
+            return False
         return is_ordinary and self.result is not None and site in record.on_time
 
 
@@ -193,6 +196,8 @@ class OfferSender:
                 ranges += unmoved.ranges(fragment, anchor.values, flat)
         if not total < 1e200:  # also NaN; Offer.parse refuses norms from 1e100 on
             return replace(offer, problem=log.NOT_FINITE), {}
+        if self.member.format >= 3:
+            offer = anchors.with_sizes(replace(offer, rate=self.member.rate), self.history.anchors, live)
         return replace(offer, norm=math.sqrt(total), unmoved=" ".join(ranges)), messages
 
     def _start_upload(self, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> asyncio.Future[None]:

@@ -11,14 +11,14 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.log import Record, at
 
-from . import gathering, joining, snapshots, states
+from . import gathering, joining, own_copy, reunion, snapshots, states
 from . import start as starting
 from .alone import Alone
-from .heartbeats import Heartbeats
 from .history import History
 from .joining import RunEntry
 from .layout import Layout
@@ -76,7 +76,7 @@ class Site:
     agrees_on_result = False
     """Whether the loop shares the weights that hooks write after the last round."""
     _origin: Saved | None = None
-    """This machine's copy of another run, from which this run begins."""
+    """This machine's copy, if the untrained tensors come from there: it begins a new run, or the store is silent."""
     _outages: Outages
     _live: Live
     _company: Company
@@ -126,6 +126,7 @@ class Site:
         own: Mapping[str, Any] | None = None,
         more: Mapping[str, Any] | None = None,
         pretrained: Callable[[], Lookup] = lambda: nothing,
+        run: str | None = None,
     ) -> dict[str, Any]:
         """Give the live tensors the run's anchors, and move :attr:`step` to the run's. A new run starts from them.
 
@@ -135,6 +136,7 @@ class Site:
             own: From :meth:`state_dict`. If the run has not moved since, the site continues exactly where it was.
             more: Entries for the description of the model, such as ``facts``.
             pretrained: See :attr:`History.pretrained`.
+            run: The creator of the run that the checkpoint is of, if that is known.
 
         Returns:
             The description of the run's model.
@@ -147,29 +149,47 @@ class Site:
             about["untrained"] = self.untrained_tensors.hashes
         model = await self._agree_on_model(about)
         self.history.pretrained = pretrained
-        heartbeats = Heartbeats(self.client, self.member.site)
-        await starting.load_run(self.history, heartbeats, self.created, lambda: self._load_if_begun(model, start))
-        if self.entry.has_calendar:
-            await self._open_calendar()
+        resumed = starting.Resumed(start, own, is_of_run=run == model["creator"] or (run is None and own is not None))
+        saved = await own_copy.of_run(self.entry, model["creator"])
+        may_use_copy = self.entry.copy is not None and (resumed.is_of_run or start <= model["start"])
+        is_away = may_use_copy and await starting.load_copy(self.history, saved)
+        if is_away:
+            self._origin = saved
+        else:
+            await joining.confirm(self.entry)
+            await starting.load_run(self.history, self.created, saved, lambda: self._load_if_begun(model, start))
+            if self.entry.has_calendar:
+                await self._open_calendar()
         await self._load_untrained(model, start)
         self._is_newcomer = start < self.head.reached
-        alone = await self._load_live(model["creator"], start, own)
+        alone = await self._load_live(saved, resumed, is_away)
         calendar = self.history.calendar
         if calendar is not None and (calendar.ended or self.head.reached >= calendar.last_step(self.member.progress)):
             self.counter.end_here()
-        if not self.ended:
+        if not (self.ended or is_away):
             await starting.withdraw_goodbyes(self.member)
-        self._start_tasks(heartbeats)
+        has_only_copy = self.history.first_upload is not None
+        self._start_tasks()
         if alone is not None:
-            self._outages.start(alone)
+            self._outages.start(alone, self._enter_late() if is_away else None)
         self._follow_calendar()
         self.joined = True
         # The host needs no copy, since its folder has the whole run.
-        if self.options.folder is not None and self.entry.founder != self.options.name:
-            self.own_copy = OwnCopy(self.entry, model, self._tasks)
-            frozen_here = nothing if self.untrained is None else self.untrained.tensors.peek
-            self._copying = self._tasks.spawn(self.own_copy.describe_run(frozen_here))
+        if self.options.folder is not None and not self.entry.hosts:
+            await self._begin_own_copy(model, at_once=has_only_copy)
         return model
+
+    async def _enter_late(self) -> None:
+        await joining.confirm(self.entry)
+        await starting.withdraw_goodbyes(self.member)
+
+    async def _begin_own_copy(self, model: Mapping[str, Any], at_once: bool) -> None:
+        self.own_copy = OwnCopy(self.entry, model, self._tasks)
+        frozen_here = nothing if self.untrained is None else self.untrained.tensors.peek
+        self._copying = self._tasks.spawn(self.own_copy.describe_run(frozen_here))
+        if at_once:
+            await self._save_copy(reads_module=False)
+            await self.own_copy.wait()
 
     async def _agree_on_model(self, about: dict[str, Any]) -> dict[str, Any]:
         """Propose this site's model or check it against the run's, create its anchors, and return the run's description."""
@@ -193,11 +213,12 @@ class Site:
         self.created = model["creator"] == entry.token
         self.standing.fitted = self.layout.fitted
         self.member = Member(**vars(entry), layout=self.layout, start=model["start"], progress=self._first_report)
+        self.member.small_bytes = reunion.small_bytes()
         self._company = Company(entry.number, self.layout.rounds_per_period, self.client.say, entry.founder)
         self._live = Live(self.weights, self.layout.fragments)
         anchors = await self._live.as_anchors(sends=True)
-        if saved is not None:
-            await saved.load(anchors, self.layout)
+        if saved is not None and not await saved.load(anchors, self.layout):
+            raise RefusalError("this machine's copy is damaged; host the run on another one, or use a different --dir")
         self.history = History(self.member, anchors, self._on_applied)
         return model
 
@@ -232,19 +253,20 @@ class Site:
             await self.untrained.load(self.client, model, start)
             await self.history.catch_up()
 
-    async def _load_live(self, creator: str, start: int, own: Mapping[str, Any] | None) -> Alone | None:
+    async def _load_live(self, saved: Saved | None, resumed: starting.Resumed, is_away: bool) -> Alone | None:
         """Set the live tensors and the step. Return the site's own model if it was training alone, and continues so."""
         if may_train_alone(self.member) and not self.history.stopped:
-            alone = await starting.resume_alone(self.history, self._live, creator, start, own)
+            alone = await starting.resume_alone(self.history, self._live, saved, resumed, is_away)
             if alone is not None:
                 self.counter.step = alone.step
                 return alone
-        await starting.continue_in_run(self.history, self._live, start, own)
-        self.counter.step = start
+        await starting.continue_in_run(self.history, self._live, resumed.step, resumed.own)
+        self.counter.step = resumed.step
         self.counter.jump_to(self.head.reached)
         return None
 
-    def _start_tasks(self, heartbeats: Heartbeats) -> None:
+    def _start_tasks(self) -> None:
+        heartbeats = self.history.heartbeats
         self.pace = pace = Pace(self.history, heartbeats, self._tasks, lambda: self.step)
         self.rounds = StoreRounds(self.counter, self._live, pace, self.standing)
         self._outages = Outages(self.rounds)
@@ -320,8 +342,12 @@ class Site:
         """
         if self.rounds.pending:
             return None
-        if self._outages.alone is not None:
-            return {"head": "", "step": self.step, "fragments": [], "apart": asdict(self._outages.alone.apart)}
+        alone = self._outages.alone
+        if alone is not None:
+            # During a return, the anchors lack many steps.
+            held = alone.anchors.values() if alone.holds else ()
+            fragments = [await self._live.state_of(anchor, copies, copies_live) for anchor in held]
+            return {"head": "", "step": self.step, "fragments": fragments, "apart": asdict(alone.apart)}
         fragments = [await self._live.state_of(anchor, copies, copies_live) for anchor in self.history.anchors.values()]
         return {"head": self.head.digest, "step": self.step, "fragments": fragments}
 
@@ -333,10 +359,10 @@ class Site:
             await self.own_copy.save_state(self.step, self.member.site, await self.untrained.changed())
         alone = self._outages.alone
         if alone is None:
-            await self.own_copy.save(self.history.anchors.values(), self.head.reached, None, self.calendar)
+            await self.own_copy.save(self.history.anchors.values(), self.head.reached, None, self.calendar, self.head)
             return
         async with alone.stepping:
-            await self.own_copy.save(alone.anchors.values(), alone.step, alone.apart, self.calendar)
+            await self.own_copy.save(alone.anchors.values(), alone.step, alone.apart, self.calendar, self.head)
 
     # ------------------------------------------------------------------ steps
 
@@ -406,7 +432,7 @@ class Site:
         if alone is not None and self._outages.can_rejoin:
             step = alone.step + 1
         elif alone is not None:
-            step = alone.round.step
+            step = max(alone.round.step, self._synced_at + 1)
         elif self.pace.offers_ahead:
             step = self._synced_at + 1
         else:
@@ -582,6 +608,7 @@ class Site:
             await self._save_copy()
             await self._outages.wait_for_reunion()
             if self._outages.has_given_up:
+                await self._outages.take_last()
                 self._warn_of_own_model()
                 return
             await self._rejoin()

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import io
 import json
+import math
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
@@ -34,6 +35,7 @@ from .anchors import IN_MEMORY, Anchor
 from .fragments import LARGEST
 from .layout import Layout
 from .pretrained import Lookup, nothing
+from .progress import ProgressBar
 
 UPLOADS, DOWNLOADS = 4, 8
 """Largest numbers of concurrent uploads and downloads of large objects."""
@@ -100,13 +102,32 @@ def digest_of(chunks: Iterable[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-async def blobs_of(anchors: Iterable[Anchor], warn: Callable[[str], None], lookup: Lookup = nothing) -> list[Blob]:
-    """Return the content of a snapshot of anchors, without the tensors that ``lookup`` has."""
+async def blobs_of(
+    anchors: Iterable[Anchor], warn: Callable[[str], None], lookup: Lookup = nothing, packs: bool = False
+) -> list[Blob]:
+    """Return the content of a snapshot of anchors, without the tensors that ``lookup`` has. ``packs``: they are rounded."""
 
     def blob_of(anchor: Anchor) -> Blob:
-        return Blob.of(trees.stream(anchor.shared(lookup) | added.description(anchor.fragment)), warn)
+        content = anchor.packed(lookup) if packs else anchor.shared(lookup)
+        return Blob.of(trees.stream(content | added.description(anchor.fragment)), warn)
 
     return await asyncio.to_thread(lambda: list(map(blob_of, anchors)))
+
+
+def parts_of(blobs: Sequence[Blob]) -> dict[str, tuple[Blob, int]]:
+    """Return the blob and the first byte of each part, by its name."""
+    parts = {}
+    for number, blob in enumerate(blobs):
+        for part, start in enumerate(range(0, blob.size, LARGEST)):
+            parts[f"{number}.{part}"] = blob, start
+    return parts
+
+
+def index_of(folder: str, blobs: Sequence[Blob]) -> bytes:
+    """Return the index of blobs with their parts in a folder."""
+    sizes = [blob.size for blob in blobs]
+    parts = [math.ceil(size / LARGEST) for size in sizes]
+    return to_json({"folder": folder, "parts": parts, "sha256": [blob.digest for blob in blobs], "bytes": sizes})
 
 
 async def write_blobs(
@@ -119,19 +140,15 @@ async def write_blobs(
     Raises:
         TimeoutError: the store keeps cutting or dropping parts.
     """
-    starts = [range(0, blob.size, LARGEST) for blob in blobs]
-    parts = {}
-    for number, blob_starts in enumerate(starts):
-        for part, start in enumerate(blob_starts):
-            parts[f"{folder}/{number}.{part}"] = number, start
+    parts = {f"{folder}/{name}": part for name, part in parts_of(blobs).items()}
     lengths: dict[str, int] = {}
-    count = client.progress(f"uploads {index.rpartition('/')[0]}", sum(blob.size for blob in blobs))
+    bar = ProgressBar(client.say, f"uploads {index.rpartition('/')[0]}", sum(blob.size for blob in blobs))
 
     async def write(key: str) -> None:
-        number, start = parts[key]
-        blobs[number].file.seek(start)  # no await before the read: uploads share the file
-        lengths[key] = await client.write(key, blobs[number].file.read(LARGEST))
-        count(lengths[key])
+        blob, start = parts[key]
+        blob.file.seek(start)  # no await before the read: uploads share the file
+        lengths[key] = await client.write(key, blob.file.read(LARGEST))
+        bar.add(lengths[key])
 
     try:
         await each(write, parts, UPLOADS)
@@ -151,8 +168,7 @@ async def write_blobs(
         if closes:
             for blob in blobs:
                 blob.file.close()
-    listed = {"folder": folder, "parts": list(map(len, starts)), "sha256": [blob.digest for blob in blobs]}
-    await client.decide(index, to_json(listed), alone=alone)
+    await client.decide(index, index_of(folder, blobs), alone=alone)
 
 
 async def download(
@@ -171,7 +187,9 @@ async def download(
         is_known = number < len(known) and known[number] == listed["sha256"][number]
         if not is_known and (only is None or number in only):
             part_counts[number] = parts
-    count = client.progress(f"downloads {index.rpartition('/')[0]}", sum(part_counts.values()) * LARGEST)
+    # The indices of earlier releases have no sizes.
+    sizes = listed.get("bytes") or [parts * LARGEST for parts in listed["parts"]]
+    bar = ProgressBar(client.say, f"downloads {index.rpartition('/')[0]}", sum(sizes[number] for number in part_counts))
     with _refusing_full_disk(), ExitStack() as stack:
         files = {}
         places = []
@@ -183,7 +201,7 @@ async def download(
             number, part = place
             content = await needed(client, f"{listed['folder']}/{number}.{part}")
             files[number].seek(part * LARGEST)
-            count(files[number].write(content))
+            bar.add(files[number].write(content))
             files[number].flush()
 
         await each(read, places, DOWNLOADS)

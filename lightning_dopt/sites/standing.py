@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from lightning_dopt.errors import RefusalError
@@ -13,6 +14,8 @@ from .results import Result
 
 MISSES = 3
 """Offers in a row that are not counted before a site is told."""
+RESETS = 64
+"""Resets, without a change that counts between them, after which a site leaves: the run would count steps that it lacks."""
 
 
 class Standing:
@@ -35,10 +38,15 @@ class Standing:
         self._open: dict[int, Offer] = {}
         """The offers that a record may still count, by step."""
         self.spoiled = False
-        """Whether the last sync has found weights that are not finite, and replaced them."""
+        """Whether the last sync has found weights that are not finite or far off, and replaced them."""
         self.not_finite = 0
         """Offers in a row with weights that were not finite."""
+        self.is_outsized = False
+        """Whether a record has found a change of this site far too large, and the site has not reset itself yet."""
+        self.resets = 0
+        """Resets since the shared model has last moved."""
         self._misses_in_a_row = 0
+        self._excesses: Counter[int] = Counter()
         self._twins = 0
         """Counted offers that another start with this site's name has made since this one's first."""
         self._first: Offer | None = None
@@ -72,6 +80,28 @@ class Standing:
                 "the run; check its data, precision and learning rate"
             )
 
+    def reset(self, name: str, step: int) -> None:
+        """Note that the site has dropped its weights, so that the loop drops the state of its optimizer.
+
+        Raises:
+            FloatingPointError: that has happened in all rounds for a long time.
+        """
+        self.spoiled = True
+        self.is_outsized = False
+        self.resets += 1
+        if self.resets >= RESETS:
+            raise FloatingPointError(
+                f"machine {name}, step {step}: its last {RESETS} changes were far too large or not finite, and it leaves "
+                "the run; check its data, precision and learning rate"
+            )
+
+    def warn_of_excess(self, name: str, step: int, excess: float) -> None:
+        """Name a machine with a change that is far too large."""
+        self.warn(
+            f"step {step}: the change of machine {name} is {excess:,.0f} times the usual size, so it continues from the "
+            "shared model with a reset optimizer; check its learning rate, data and hardware"
+        )
+
     def on_applied(self, result: Result) -> None:
         """Count what a round has done with this site's offers, and warn of any offer that it has left out.
 
@@ -82,13 +112,18 @@ class Standing:
         first = self._first
         if first is None:
             return
+        if record.counted:
+            self.resets = 0
         for offer in record.offers:
             own = offer.site == first.site
             change = "its change" if own else f"the change of machine {offer.name}"
+            self.is_outsized |= own and offer.excess > 0
             if offer.problem:
-                self.warn(f"step {offer.step}: {change} is left out: {log.problem_in_words(offer.problem)}")
+                self._warn_left_out(offer, change)
             elif offer.site in result.left_out:
                 self.warn(f"step {offer.step}: a part of {change} is left out: {result.left_out[offer.site]}")
+            if offer.weight:
+                self._excesses.pop(offer.number, None)
             if own and offer.step in self._open:
                 self._close(offer.step, counted=bool(offer.weight), late=offer.step < record.step)
             elif not own and offer.number == first.number and offer.weight and offer.step > first.step:
@@ -100,6 +135,16 @@ class Standing:
             raise RefusalError(
                 f"{OWNER}(name={first.name!r}): another running machine has this name, and so the same data; give each its own name"
             )
+
+    def _warn_left_out(self, offer: Offer, change: str) -> None:
+        if offer.excess:
+            self._excesses[offer.number] += 1
+            # A machine may stay like this for days, so the lines come after 1, 2, 4, ... changes in a row.
+            if self._excesses[offer.number].bit_count() != 1:
+                return
+        self.warn(f"step {offer.step}: {change} is left out: {log.problem_in_words(offer.problem)}")
+        if offer.excess:
+            self.warn_of_excess(offer.name, offer.step, offer.excess)
 
     def _close(self, step: int, counted: bool, late: bool) -> None:
         offer = self._open.pop(step)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.store import log, stopping
@@ -12,14 +12,23 @@ from lightning_dopt_command.store import log, stopping
 from . import joining, own_copy
 from .alone import Alone, Apart
 from .closing import BEATING_SITES
-from .heartbeats import Heartbeats
 from .history import History
 from .joining import RunEntry
 from .live import Live, tensors_of
 from .member import Member
 from .own_copy import Saved
+from .patience import may_train_alone
 
 _JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading the model
+
+
+class Resumed(NamedTuple):
+    """The checkpoint from which a site starts."""
+
+    step: int
+    own: Mapping[str, Any] | None
+    """The site's state in it."""
+    is_of_run: bool
 
 
 async def copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved | None:
@@ -48,16 +57,17 @@ async def copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved | 
 
 
 async def load_run(
-    history: History, heartbeats: Heartbeats, created: bool, load_rest: Callable[[], Awaitable[None]]
+    history: History, created: bool, saved: Saved | None, load_rest: Callable[[], Awaitable[None]]
 ) -> None:
     """Load the run's anchors and the rest. Fitted rounds grow meanwhile, or a slow link could never catch up with them."""
     member = history.member
+    heartbeats = history.heartbeats
     heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
     beating = asyncio.ensure_future(
         heartbeats.beat(step=lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)
     )
     try:
-        await history.begin(created)
+        await history.begin(created, saved)
         await load_rest()
     finally:
         beating.cancel()
@@ -66,40 +76,85 @@ async def load_run(
         history.continues = history.head
 
 
-async def resume_alone(
-    history: History, live: Live, run: str, step: int, own: Mapping[str, Any] | None
-) -> Alone | None:
-    """Take up training alone again, if this site was further than the run is when it ended.
-
-    Otherwise the run may have this work already, and has as many steps in any case.
-
-    Args:
-        history: History of this site, with the run's present model.
-        live: The live tensors. They get the model that this site had.
-        run: The token of the run's creator.
-        step: The step of the checkpoint that this site resumes from.
-        own: The site's state in that checkpoint.
-    """
+async def load_copy(history: History, saved: Saved | None) -> bool:
+    """Begin from this machine's own copy while the store is silent. Return ``False`` if the site must wait for it instead."""
     member = history.member
-    reached = history.head.reached
-    saved = None
-    if member.options.folder is not None:
-        saved = await own_copy.saved_in(member, member.options.folder / "own" / run)
-    if saved is not None and saved.apart is not None and saved.record.step >= max(step, reached + 1):
-        apart = saved.apart
+    if saved is None or saved.head is None or not may_train_alone(member):
+        return False
+    calendar = saved.record.calendar
+    # Only the store knows what has followed an end.
+    if saved.head.last or (calendar is not None and calendar.ended):
+        return False
+    if not await history.continue_from(saved, as_placeholder=True):
+        return False
+    if saved.head.calendar is None and calendar is not None:
+        member.openings[saved.head.step] = calendar
+    return True
+
+
+async def resume_alone(
+    history: History, live: Live, saved: Saved | None, resumed: Resumed, is_away: bool
+) -> Alone | None:
+    """Take up training alone, if the store ``is_away``, or if this machine has work that the run lacks.
+
+    The live tensors get the model that the machine had: that of its own copy, or that of its checkpoint if it is newer.
+    """
+    if saved is not None and not saved.is_damaged and saved.record.step >= resumed.step:
         step = saved.record.step
-        anchors = await live.as_anchors(sends=False)
-        await saved.load(anchors)
-    elif own is not None and own.get("apart") is not None and step > reached:
-        apart = Apart(**own["apart"])
+        apart = _work_to_bring(history, step, saved.apart, history.head.reached, is_away)
+        if apart is None:
+            return None
+        anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
+        if not is_away and not await saved.load(anchors):
+            del anchors
+            return await resume_alone(history, live, None, resumed, is_away)
+    else:
+        step = resumed.step
+        stored = (resumed.own or {}).get("apart")
+        apart = _work_to_bring(history, step, Apart(**stored) if stored else None, history.round.following, is_away)
+        if apart is None or not resumed.is_of_run:
+            return None
         anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
         for fragment, anchor in anchors.items():  # the checkpoint has the weights, but no outer momentum
             anchor.values.copy_(await live.read(fragment))
+    client = history.client
+    if is_away:
+        client.warn(f"{client.store.url} is unreachable; this machine trains on its own, from its copy of step {step}")
     else:
-        return None
-    history.client.say(f"continues from step {step}, up to which it had trained alone")
+        client.say(f"continues from step {step}, up to which it had trained alone")
     await live.weights.write(tensors_of(history.anchors | anchors))
-    return Alone(member.layout, anchors, apart, step)
+    return Alone(history.member.layout, anchors, apart, step)
+
+
+def _work_to_bring(history: History, step: int, apart: Apart | None, furthest: int, is_away: bool) -> Apart | None:
+    """Return where a model of a step has parted from the run's; ``None`` if the site continues from the run's.
+
+    ``furthest`` is the last step that the model can have if the store has all its rounds.
+    """
+    head = history.head
+    member = history.member
+    if apart is not None:
+        return apart if is_away or _is_unmerged(history, step, apart) else None
+    samples_per_step = max(head.samples / max(head.reached - member.start, 1), 1.0)
+    later_samples = (step - head.reached) * samples_per_step
+    if is_away:
+        return Apart(step, head.samples + later_samples)
+    has_lost_rounds = step > furthest and member.options.folder is not None
+    if has_lost_rounds:
+        return Apart(head.reached, head.samples, later_samples)
+    return None
+
+
+def _is_unmerged(history: History, step: int, apart: Apart) -> bool:
+    head = history.head
+    if step > head.reached:
+        return True
+    if apart.samples <= 0 or dict(head.last_returns).get(history.member.number, -1) >= step:
+        return False
+    if head.last or (head.calendar is not None and head.calendar.ended):
+        history.client.warn(f"its {step - apart.step:,} offline steps are dropped: the run ended in the meantime")
+        return False
+    return True
 
 
 async def continue_in_run(history: History, live: Live, step: int, own: Mapping[str, Any] | None) -> None:

@@ -33,7 +33,8 @@
 
 Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
 and records get none of their fields, so that sites of earlier releases can still take part in it.
-Format 3 has added what makes a script mean the same on all machines. Runs of earlier formats keep their length and their rules.
+Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
+Runs of earlier formats keep their length and their rules.
 """
 
 from __future__ import annotations
@@ -107,6 +108,14 @@ class OfferKey(NamedTuple):
     step: int
 
 
+class Term(NamedTuple):
+    """A multiple of the difference that a site has stored after training alone."""
+
+    site: str
+    model: int
+    factor: float
+
+
 @dataclass(frozen=True)
 class Offer:
     """A site's contribution to a round. A record repeats it, with a weight or with the reason why it is left out."""
@@ -167,6 +176,18 @@ class Offer:
     """The step in the key of that model."""
     samples_alone: float = 0.0
     """The samples that this model has seen, and the run's has not."""
+    difference: bool = False
+    """Whether that model is stored as its difference from the run's."""
+    corrections: tuple[Term, ...] = ()
+    """The differences of other sites that are added with it."""
+    scale: float = 0.0
+    """Norm of the anchors of the parameters."""
+    buffers: float = 0.0
+    """The factor by which the norm of the buffers has grown."""
+    rate: float = 0.0
+    """The site's learning rates as a share of the configured ones; 0 if that is not known."""
+    excess: float = 0.0
+    """How many times the usual size the change has, if the record leaves it out for that. Its site then resets itself."""
     progress: LoopReport | None = None
     """The report of a machine under a launcher. A record has its calendar instead."""
 
@@ -199,7 +220,9 @@ class Offer:
             if "progress" in given:
                 given["progress"] = LoopReport(**given["progress"])
             given["still"] = tuple(given.get("still", ()))
-            # Only the closer gives weights.
+            given["corrections"] = tuple(Term(*term) for term in given.get("corrections", ()))
+            # Only the closer judges offers, and gives weights.
+            given["excess"] = 0.0
             offer = cls(**{**given, "fingerprint": tuple(given.get("fingerprint", ())), "weight": 0.0, "stretch": 1.0})
             valid = offer.key == (site, step) and offer._has_valid_types() and offer._has_valid_values()
         except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
@@ -209,8 +232,24 @@ class Offer:
         return offer
 
     def _has_valid_types(self) -> bool:
-        counts = (self.step, self.reached, self.steps, self.model, *self.still)
-        flags = (self.done, self.written, self.signs, self.masked, self.returns, self.newcomer, self.adds)
+        counts = (
+            self.step,
+            self.reached,
+            self.steps,
+            self.model,
+            *self.still,
+            *(term.model for term in self.corrections),
+        )
+        flags = (
+            self.done,
+            self.written,
+            self.signs,
+            self.masked,
+            self.returns,
+            self.newcomer,
+            self.adds,
+            self.difference,
+        )
         return (
             all(type(count) is int for count in counts)
             and all(type(flag) is bool for flag in flags)
@@ -223,12 +262,13 @@ class Offer:
         counts = (self.reached, self.steps, self.model, self.samples, self.dropped, self.samples_alone)
         measures = (self.norm, self.step_seconds, self.upload, self.latency, self.transfer, self.encoding)
         in_range = (
-            all(0 <= number < NUMBER_LIMIT for number in (*counts, *measures))
+            all(0 <= number < NUMBER_LIMIT for number in (*counts, *measures, self.scale, self.buffers, self.rate))
+            and all(SITE.fullmatch(term.site) and abs(term.factor) <= 1 for term in self.corrections)
             and 0 <= self.share <= 1
             and all(map(math.isfinite, self.fingerprint))
             and (self.loss is None or math.isfinite(self.loss))
         )
-        if not in_range or not NAME.fullmatch(self.name) or self.problem not in ("", NOT_FINITE):
+        if not in_range or not NAME.fullmatch(self.name) or self.problem not in ("", NOT_FINITE, OUTSIZED):
             return False
         if self.returns:
             return not self.samples
@@ -266,10 +306,15 @@ class Setting:
     """The state of the :class:`~lightning_dopt.sync.ladder.Ladder`."""
     stretched: int = 0
     """Steps for which a site has been behind the run. Rounds are longer than the ladder's meanwhile."""
+    lonely: int = 0
+    """Steps since a round has counted two sites, in the run of a large model."""
 
     def plain(self) -> dict[str, Any]:
         """Return the fields under their stored keys."""
-        return _renamed(asdict(self), {"interval": "turn"})
+        values = _renamed(asdict(self), {"interval": "turn"})
+        if not self.lonely:  # sites of earlier releases do not know it
+            del values["lonely"]
+        return values
 
     @classmethod
     def from_plain(cls, stored: dict[str, Any]) -> Setting:
@@ -279,6 +324,22 @@ class Setting:
 
 def _renamed(values: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     return {names.get(name, name): value for name, value in values.items()}
+
+
+@dataclass(frozen=True)
+class Usual:
+    """The history against which changes are judged; see :mod:`lightning_dopt.sites.screening`."""
+
+    size: float = 0.0
+    """The largest change so far, for one weight and one step."""
+    rate: float = 0.0
+    """:attr:`Offer.rate` at its last jump."""
+    rounds: int = 0
+    """Rounds with a change since then."""
+    machines: list[int] = field(default_factory=list)
+    """The numbers of up to two sites that have been counted."""
+    doubts: int = 0
+    """Rounds in a row in which all changes were too large."""
 
 
 @dataclass(frozen=True)
@@ -324,6 +385,20 @@ class Record:
     """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
     calendar: Calendar | None = None
     """``None`` in the first record, and in runs without a launcher or of an earlier format."""
+    usual: Usual | None = None
+    """``None`` in the first record, and in runs of an earlier format."""
+    total_bytes: int = 0
+    """Bytes to download in order to replay all rounds up to this one."""
+    compact: bool = False
+    """Whether all sites round their anchors after this round, so that its snapshot is small."""
+    exact: tuple[str, ...] = ()
+    """The tensors that are not rounded, since they are frozen or pretrained."""
+    served: tuple[int, ...] = ()
+    """The numbers of the sites that still ask for a fresh snapshot, although one has been ordered."""
+    last_returns: tuple[tuple[int, int], ...] = ()
+    """The numbers of the sites that have returned from training alone, each with the step up to which the run has that work."""
+    hashes: tuple[str, ...] = ()
+    """In the first record of a large model, the hashes of the anchors. A site with the same needs no snapshot."""
     digest: str = field(default="", compare=False)
     """Hash of the stored record, which the next one names as its parent."""
 
@@ -374,16 +449,19 @@ class Record:
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
         # Sites of earlier releases cannot read a record with fields that they do not know.
         for f in fields(self):
-            if f.name in (*_SINCE_FORMAT_2, "added", "still") and values[f.name] == f.default:
+            if f.name in (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3) and values[f.name] == f.default:
                 del values[f.name]
         if self.setting is not None:
             values["setting"] = self.setting.plain()
         if self.calendar is not None:
             values["calendar"] = self.calendar.plain()
+        if self.usual is not None:
+            values["usual"] = vars(self.usual)
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
 
 
 _SINCE_FORMAT_2 = ("setting", "samples", "replicas", "without_momentum", "returned", "calendar")
+_SINCE_FORMAT_3 = ("added", "still", "usual", "total_bytes", "compact", "exact", "served", "last_returns", "hashes")
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
@@ -391,9 +469,11 @@ def parse_record(content: bytes) -> Record:
     """Read a record."""
     given = json.loads(content)
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
-    given["fingerprint"] = tuple(given["fingerprint"])
-    given["still"] = tuple(given.get("still", ()))
-    given["without_momentum"] = tuple(given.get("without_momentum", ()))
+    for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes"):
+        given[name] = tuple(given.get(name, ()))
+    given["last_returns"] = tuple(map(tuple, given.get("last_returns", ())))
+    if "usual" in given:
+        given["usual"] = Usual(**given["usual"])
     if "setting" in given:
         given["setting"] = Setting.from_plain(given["setting"])
     if "calendar" in given:

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.lightning import Callback, ModelCheckpoint, Trainer, _private, move_data_to_device, rank_zero_warn
+from lightning_dopt.strategies.sites.damaged import is_damaged
 from lightning_dopt_command import atomic
 
 
@@ -32,7 +33,8 @@ class BestScores(Callback):
         """Give the callbacks the state that they had in this run before. Collective."""
         self._path = self._folder / f"best-{run}.pt"
         saved: dict[str, Any] = {"callbacks": {}, "metrics": {}}
-        if trainer.is_global_zero and self._path.exists():
+        has_file = trainer.is_global_zero and self._path.exists()
+        if has_file and not is_damaged(self._path, "the best scores before this start are forgotten"):
             saved = torch.load(self._path, map_location="cpu", weights_only=True)
             saved["callbacks"] = {key: state for key, state in saved["callbacks"].items() if _has_best_file(state)}
         saved = move_data_to_device(trainer.strategy.broadcast(saved), trainer.strategy.root_device)

@@ -19,6 +19,7 @@ from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.sites import hosted, script, trials
+from lightning_dopt.strategies.sites.damaged import is_damaged
 from lightning_dopt.strategies.sites.rounds import SiteRounds
 
 COST = 0.02
@@ -71,7 +72,8 @@ class RestartCheckpoint(Callback):
     def _read(self, given: Any) -> dict[str, Any]:
         with suppress(OSError, ValueError):
             saved_at = self.path.stat().st_mtime
-            if not given or os.path.getmtime(given) < saved_at:
+            is_newest = not given or os.path.getmtime(given) < saved_at
+            if is_newest and not is_damaged(self.path, "the optimizer is not restored from it"):
                 return dict(json.loads(self._about.read_text()))
         return {}
 

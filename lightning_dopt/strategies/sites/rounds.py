@@ -35,6 +35,7 @@ from lightning_dopt.strategies.sites.constants import constants
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.position import LengthNotice, SiteLoop
+from lightning_dopt.strategies.sites.rates import scheduled_share
 from lightning_dopt.strategies.sites.reporter import Reporter, devices_in_words
 from lightning_dopt.strategies.sites.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.sites.tensors import SiteTensors
@@ -62,7 +63,7 @@ class _SyncState(TypedDict):
     """See :attr:`Site.model_id`."""
     ended: bool
     spoiled: bool
-    """Whether the sync has replaced weights that were not finite."""
+    """Whether the sync has replaced weights that were not finite or far off."""
     added: list[str]
     """See :attr:`Site.added`."""
     log: dict[str, float]
@@ -357,7 +358,7 @@ class SiteRounds:
         self._account.count_wait(time.perf_counter() - began)
         if self.reporter is not None:
             self.reporter.synced(self._account.waited, self._account.sent)
-        # If the weights were not finite, the optimizer's moments are not either.
+        # The moments of weights that were not finite or far off would spoil the restored ones.
         if state["spoiled"]:
             for optimizer in self._copies.optimizers:
                 optimizer.state.clear()
@@ -372,6 +373,7 @@ class SiteRounds:
             return
         if self.has_calendar and (progress := self.loop.progress()) is not None:
             self.site.report(progress, self._may_skip)
+        self.site.member.rate = scheduled_share(self.loop.optimizers)
         if written:
             self.site.overwritten()
         if not math.isfinite(count):

@@ -82,12 +82,19 @@ class SiteStart:
         module = self._module
         own = self._saved.get("own")
         is_launched = site.options.folder is not None
-        has_later_runs = is_launched and await series.count(site.client) > series.number_of(site.client.store)
+        has_later_runs = is_launched and await series.count(site.entry.source) > series.number_of(site.client.store)
         # Later fits may have started from this run's last model.
         if has_later_runs:
             site.accept_end()
         compared = await self._compare_scripts(site)
-        model = await site.join(self.frozen.hash, self._step, own, self._description, lambda: Pretrained(module).lookup)
+        model = await site.join(
+            self.frozen.hash,
+            self._step,
+            own,
+            self._description,
+            lambda: Pretrained(module).lookup,
+            self._saved.get("run"),
+        )
         if not compared:
             continuing.compare(site, model.get("script"), self._description["script"])
         # A run without a calendar does not know that a loop has ended it early.
@@ -97,7 +104,7 @@ class SiteStart:
         resumes_this_run = self._resumes and self._saved.get("run", model["creator"]) == model["creator"]
         if site.ended and not (site.created or resumes_this_run):
             self._refuse_ended(site, has_later_runs)
-        elif site.stopped or await stopping.is_requested(site.client):
+        elif site.stopped or await stopping.is_requested(site.entry.source):
             undo = _undo_command(site, has_later_runs)
             rank_zero_warn(f"machine {site.options.name}: the run was asked to stop; `{undo}` lets it continue")
         self._warn_of_differences(site, model)
@@ -120,7 +127,7 @@ class SiteStart:
         if site.entry.format < 3:
             return True
         own = self._description["script"] = continuing.describe(self._loop, site)
-        model = await site.client.read_whole(log.MODEL)
+        model = await site.entry.source.read_whole(log.MODEL)
         if model is not None:
             continuing.compare(site, json.loads(model).get("script"), own)
         return model is not None

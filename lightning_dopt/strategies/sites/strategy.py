@@ -224,7 +224,7 @@ class AtSite(BaseStrategy):
         """Return the token that identifies the run; ``None`` if it has no model yet."""
         assert self._rounds is not None
         assert self._rounds.entry is not None
-        model = await self._rounds.entry.client.read_whole(MODEL)
+        model = await self._rounds.entry.source.read_whole(MODEL)
         return None if model is None else str(json.loads(model)["creator"])
 
     @override

@@ -22,6 +22,8 @@ from lightning_dopt.strategies.sites.averages import averages_of
 
 HOST_COPIES = 3
 """Copies of the trained weights that rank 0 keeps: the shared model, outer momentum, and error feedback or a message."""
+OUTAGE_COPIES = 3
+"""Further copies while it trains alone: its own model with momentum, and those of a fragment in an outer step."""
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -90,13 +92,13 @@ class SiteTensors:
         self.check_host(self.parameters)
 
     def check_host(self, names: Iterable[str]) -> None:
-        """Refuse a machine that the system would kill in its first rounds with these weights."""
+        """Refuse a machine that the system would kill in its first rounds or its first outage with these weights."""
         if not self.leads:
             return
         count = sum(math.prod(self._shapes[name]) for name in names)
-        if lack := lack_on_host(HOST_COPIES * count * self.dtype.itemsize):
+        if lack := lack_on_host((HOST_COPIES + OUTAGE_COPIES) * count * self.dtype.itemsize):
             raise RefusalError(
-                f"{OWNER}: the shared model with its state {lack}; train LoRA adapters, or use a machine with more memory"
+                f"{OWNER}: the shared model with its state and its copy for an outage {lack}; train LoRA adapters, or use a machine with more memory"
             )
 
     @property
