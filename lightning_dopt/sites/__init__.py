@@ -35,7 +35,7 @@ next round to fit the link. A slow site then offers **ahead**, for all rounds th
 
 Under a launcher, each record has the run's **calendar**: the steps at which its epochs end, and whether it has ended.
 
-A site joins from the newest snapshot, and replays the records after it. A site that cannot reach the store takes rounds
+A site joins from its own copy or a snapshot, and replays the records after it. A site that cannot reach the store takes rounds
 **alone**, and a later record averages its model with the run's.
 
 Modules
@@ -45,15 +45,15 @@ Start with ``site``, which a training loop calls, and then read ``rounds``.
 
 ==================  ===========================================================================================
 a site              ``site``, ``options``, ``member`` (its identity), ``steps``, ``live``
-joining             ``joining`` (checks, and a number), ``start`` (the first model)
+joining             ``joining`` (checks, and a number), ``start`` (the first model), ``shortcuts``
 a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``
-rules of a closer   ``closing`` (when, and with which weights), ``proposal``, ``fitting``; none communicates
+rules of a closer   ``closing`` (when, and with which weights), ``screening``, ``proposal``, ``fitting``
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
 untrained tensors   ``untrained``, ``states``; ``freezing``, ``added`` and ``unmoved`` for a changing set
 epochs and the end  ``gathering`` (the start of the calendar), ``metrics/`` (validations, and the best checkpoint)
 speed               ``pace``, ``heartbeats``, ``forecast``
-snapshots           ``snapshots``, ``snapshot_writer``, ``own_copy`` (on the machine's disk)
-a silent store      ``patience``, ``outages``, ``alone``, ``reunion``
+snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``, ``own_copy``
+a silent store      ``patience``, ``outages``, ``alone``, ``reunion``, ``differences``
 ``dopt export``     ``model``, ``stored_plan``
 event loop          ``background``, ``tasks``
 ==================  ===========================================================================================

@@ -95,10 +95,9 @@ class Screen:
         sizes = list(map(self._size, counted))
         machines = {offer.number for offer in counted}
         size = max(sizes)
+        most = usual.size * GROWTH ** (1 / self._period)
         if len(machines) > 1:
             most = LEEWAY * min(sizes)
-        else:
-            most = usual.size * GROWTH ** (1 / self._period)
         if not any(self._is_young(offer) or self._is_believed(offer) for offer in counted):
             size = min(size, most)
         usual = replace(usual, size=float(f"{max(usual.size, size):.4g}"), rounds=usual.rounds + 1, doubts=0)

@@ -24,13 +24,14 @@ from lightning_dopt_command.store.log import (
     SITE,
     Record,
     at,
+    number_of,
     read_record,
     step_of,
     steps_in,
     to_json,
 )
 
-from . import added, trees
+from . import added, differences, trees
 from .anchors import IN_MEMORY, Anchor
 from .fragments import LARGEST
 from .layout import Layout
@@ -331,10 +332,32 @@ async def sweep(client: Client, start: int, layout: Layout, merges: list[Record]
         if kind in ("snapshots", "parts"):
             old -= spared
         await client.delete([f"{kind}/{name}" for name in names if step_of(name) in old])
-    for record in [record for record in merges if record.step <= older]:
-        merges.remove(record)
-        assert record.merged is not None
-        offer = record.merged
-        folder = at(ALONE_PARTS, offer.model, offer.site)
-        parts = [f"{folder}/{name}" for name in await client.names(folder)]
-        await client.delete([at(ALONE, offer.model, offer.site), *parts])
+    await _sweep_returns(client, older, merges)
+
+
+async def _sweep_returns(client: Client, older: int, merges: list[Record]) -> None:
+    """Delete the models of returning sites that were merged or given up before the snapshot of step ``older``."""
+    merged = _models_in(merges)
+    merges[:] = [record for record in merges if record.step > older]
+    needed = _models_in(merges)
+    parts = await client.names(ALONE_PARTS)
+    if not parts:
+        return
+    record = await read_record(client, older, expected=True)
+    # A site that took part in that round had no return in flight.
+    back = set() if record is None else {offer.number for offer in record.on_time.values() if offer.weight}
+    for kind, names in ((ALONE, await client.names(ALONE)), (ALONE_PARTS, parts)):
+        old = []
+        for name in names:
+            step = step_of(name)
+            site = name.partition("/")[2].partition("/")[0]
+            if step is None or not SITE.fullmatch(site) or (site, step) in needed:
+                continue
+            if (site, step) in merged or (step < older and number_of(site) in back):
+                old.append(f"{kind}/{name}")
+        await client.delete(old)
+
+
+def _models_in(merges: Iterable[Record]) -> set[tuple[str, int]]:
+    offers = [record.merged for record in merges if record.merged is not None]
+    return {(term.site, term.model) for offer in offers for term in differences.terms(offer)}
