@@ -72,9 +72,11 @@ class Reporter:
         self._client.traffic = site.client.traffic
         self._numbers = count()
         self._kept: dict[int, readings.Reading] = {}
+        self._taken_at: dict[int, float] = {}
+        """The monotonic time of each, since this machine's clock may be set before a reading is written."""
         self._stored: set[int] = set()
         self._pings: deque[tuple[float, float]] = deque(maxlen=12)
-        """The last round trips to a host, each with the seconds by which the host's clock is ahead."""
+        """The last round trips to a host, each with the seconds by which the host's clock is ahead of the monotonic one."""
 
     # ------------------------------------------------------------------ in the thread that trains
 
@@ -179,6 +181,7 @@ class Reporter:
         self.last = replace(counts or self.counts, time=time.time(), every=self._every, state=state, **now)
         self._kept[next(self._numbers)] = self.last
         readings.thin(self._kept)
+        self._taken_at = {number: self._taken_at.get(number, time.monotonic()) for number in self._kept}
         if (folder := hosted.folder()) is not None:
             latest.write(folder, self.last)
 
@@ -194,22 +197,23 @@ class Reporter:
         with contextlib.suppress(OSError):
             ahead = await self._ping()
             for number, reading in reversed(list(self._kept.items())):
-                if number not in self._stored:
-                    await self._client.write(self._key(number), replace(reading, time=reading.time + ahead).encoded)
+                if number not in self._stored and number in self._kept:
+                    when = reading.time if ahead is None else self._taken_at[number] + ahead
+                    await self._client.write(self._key(number), replace(reading, time=when).encoded)
                     self._stored.add(number)
             dropped = self._stored - self._kept.keys()
             await self._client.delete([self._key(number) for number in dropped])
             self._stored -= dropped
 
-    async def _ping(self) -> float:
-        """Time a round trip to the host, and return the seconds by which its clock is ahead."""
+    async def _ping(self) -> float | None:
+        """Time a round trip to the host, and return the seconds by which its clock is ahead; ``None`` at a bucket."""
         began = time.monotonic()
         clock = await self._store.clock()
         if clock is None:
-            return 0.0
+            return None
         seconds = time.monotonic() - began
-        ahead = clock + seconds / 2 - time.time()
-        # Round trips cannot explain such a difference, so one of the clocks has been set.
+        ahead = clock + seconds / 2 - time.monotonic()
+        # Round trips cannot explain such a difference, so the host's clock was set, or this machine was suspended.
         if any(abs(ahead - earlier) > seconds + trip + 1.0 for trip, earlier in self._pings):
             self._pings.clear()
         self._pings.append((seconds, ahead))
