@@ -148,6 +148,7 @@ nav:
           - GPUs and memory: guides/gpus.md
       - During a run:
           - Watch a run: guides/watch.md
+          - Keep a hosted run for days: guides/long_runs.md
           - Experiment trackers: guides/trackers.md
           - Compare runs: guides/compare.md
           - Checkpoints, resume and export: guides/checkpoints.md
