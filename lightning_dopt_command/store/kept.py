@@ -13,6 +13,8 @@ from lightning_dopt_command.store.log import SITE, STATE_PARTS, Record, read_rec
 BUDGET = "kept-bytes"
 """The object in which ``dopt host`` states the bytes that the earlier models of a run may take."""
 STEP_HELP = "take the newest stored model of a hosted run up to this step; `dopt status` lists them"
+REWOUND_TO = "rewound_to"
+"""The entry of ``model.json`` with the step to which the run was last taken back."""
 MOST = 10
 """Earlier models, besides the two newest snapshots."""
 RECENT = 0.005

@@ -16,6 +16,8 @@ LAST_SECONDS = 120.0
 _INDEXES = {"parts": "snapshots", log.STATE_PARTS: log.STATES, log.CONSTANT_PARTS: log.CONSTANTS}
 _REPLAYED = (packs.RECORDS, "data", "means", log.ALONE, log.ALONE_PARTS)
 _OF_A_ROUND = (packs.RECORDS, "offers", "data", "means")
+_RANKS = "ranks"
+"""The objects of fixed ranks have no checksum."""
 _SEAL_BYTES = 28
 
 
@@ -60,7 +62,7 @@ async def _test_of(objects: Path) -> Callable[[str, bytes], bool]:
 def _last_written(run: Path) -> list[str]:
     # Without the first record, a machine would begin the run again from its own weights.
     files = [run / packs.RECORDS / name for name in packs.loose(run)[1:][-packs.LOOSE :]]
-    for kind in set(os.listdir(run)) - {packs.RECORDS, packs.FOLDER, series.RUNS}:
+    for kind in set(os.listdir(run)) - {packs.RECORDS, packs.FOLDER, series.RUNS, _RANKS}:
         files += [Path(inner, name) for inner, _, names in os.walk(run / kind) for name in names]
     times = {file.relative_to(run).as_posix(): file.stat().st_mtime for file in files}
     last = max(times.values(), default=0.0)

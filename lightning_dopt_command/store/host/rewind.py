@@ -35,7 +35,9 @@ async def rewind(typed: str, step: int, run: int | None = None) -> str:
     """
     folder = Path(os.path.expanduser(typed))
     if not os.path.isfile(folder / OBJECTS / log.RUN):
-        raise RefusalError(f"{places.without_invitation(typed)} is not the --dir of a host with a run; use that")
+        raise RefusalError(
+            f"{places.without_invitation(typed)} has no earlier models; give the --dir of a host that trains with slow_link"
+        )
     client, _ = await status.connect(series.address_of(str(folder / OBJECTS), run))
     await kept.model_at(client, step)  # a wrong step should not interrupt the host
     with locks.paused(folder):
@@ -89,6 +91,7 @@ async def _build(client: Client, old: Path, new: Path, record: log.Record) -> No
     # Machines use their own copies and checkpoints only in the run of the same creator.
     model = json.loads(await client.read_whole(log.MODEL) or b"")
     model["creator"] = secrets.token_hex(4)
+    model[kept.REWOUND_TO] = record.reached
     atomic.write(target / log.MODEL, client.envelope.wrap(log.MODEL, log.to_json(model)))
 
     # No machine of the old history returns, so of the packs only the newest records and those of models are needed.
