@@ -79,8 +79,8 @@ def export_checkpoint(
     old = {file.name for file in target.glob("*") if _OF_A_MODEL.fullmatch(file.name)}
     _refuse_files(target, old, overwrite)
     source = os.path.expanduser(checkpoint)
-    if step is not None and not may_be_run(series.split(source)[0]):
-        raise RefusalError(f"--step {step}: is for hosted runs, and {checkpoint} is none; leave it out")
+    if step is not None and not may_be_run(series.split(layout.checkpoint_of(source))[0]):
+        raise RefusalError(f"--step {step}: is for hosted runs of slow_link, and {checkpoint} is none; leave it out")
     if os.path.isfile(os.path.join(source, adapters.CONFIG)):
         if not merge or target.resolve() == Path(source).resolve():
             raise RefusalError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")

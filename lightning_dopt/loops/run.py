@@ -545,12 +545,15 @@ class Run(RunState):
         self.agree("run.resume()")
         self.try_write(path)
         self.values |= defaults
-        if saving.exists(self, path):
+        if self._can_resume(path):
             self.read(path, partial(saving.load_contents, self, path, objects))
         save = partial(self.save, **objects)
         self._early_saves.use_path(path, save)
         self.save_beside(path, save, partial(saving.contents, self, objects))
         return self.step
+
+    def _can_resume(self, path: Any) -> bool:
+        return saving.exists(self, path)
 
     def write(self, path: Any, state: Callable[[], State], call: str = "run.save()") -> None:
         """Write ``state()`` of the mean model, and for each rank that of its replica together with :meth:`state_dict`."""

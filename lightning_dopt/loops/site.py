@@ -190,6 +190,10 @@ class SiteRun(Run):
             self._refuse_joined()
         super().read(path, restore, exact, **options)
 
+    @override
+    def _can_resume(self, path: Any) -> bool:
+        return not self.rounds.is_undone(path) and super()._can_resume(path)
+
     def _refuse_joined(self) -> None:
         if self._joined:
             raise RuntimeError(

@@ -28,7 +28,7 @@ from lightning_dopt.sites.site import Site
 from lightning_dopt.strategies.base.losses import validation_accuracy, validation_loss
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
-from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.strategies.sites import hosted, rewound
 from lightning_dopt.strategies.sites.accounting import StoreAccount, metrics_of
 from lightning_dopt.strategies.sites.batches import BatchSums
 from lightning_dopt.strategies.sites.constants import constants
@@ -158,6 +158,10 @@ class SiteRounds:
                 defaults.say_continues(self.plan, given)
         self.loaders = SiteLoaders(number, options.shares, options.folder)
         return bool(version == 3)
+
+    def is_undone(self, checkpoint: Any) -> bool:
+        """Return whether ``dopt rewind`` has come after a checkpoint, which then must not be resumed. Collective."""
+        return bool(self._run(lambda: rewound.is_undone(self.entry, checkpoint)))
 
     def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None], ledger: Ledger) -> None:
         """Load the run's model, or start the run from the module's, and move the loop to the run's step.

@@ -217,6 +217,9 @@ class AtSite(BaseStrategy):
     def agree_on_checkpoint(self, trainer: Any, path: Any) -> Any:
         """Let a launched machine resume from its own checkpoint of this run."""
         if self._restart is not None and not self._has_tuned:
+            assert self._rounds is not None
+            if self._rounds.is_undone(path):
+                path = None
             path = self._restart.choose(path, self._run(self._stored_run))
         return super().agree_on_checkpoint(trainer, path)
 

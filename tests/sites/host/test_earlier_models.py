@@ -11,6 +11,7 @@ import torch
 from lightning.pytorch.callbacks import LambdaCallback
 from safetensors.torch import load_file
 
+from lightning_dopt import attach
 from lightning_dopt.sites import closing
 from lightning_dopt.sites.model import read_model
 from lightning_dopt_command import main
@@ -48,14 +49,8 @@ def serving(folder):
         host.stop()
 
 
-def fit(folder, steps):
-    """Train as the host's own machine, and return the step and the state with which it has begun."""
-    began = []
-
-    def note(fitting, module, *_):
-        if not began:
-            began.extend([fitting.global_step, {name: t.clone() for name, t in module.state_dict().items()}])
-
+@contextmanager
+def launched(folder):
     with serving(folder) as invitation, pytest.MonkeyPatch.context() as patch:
         variables = {"DOPT_DIR": folder, "DOPT_STORE": invitation.url, "DOPT_SITE": "pc", VARIABLE: invitation.word}
         for name, value in variables.items():
@@ -63,8 +58,22 @@ def fit(folder, steps):
         patch.setattr("lightning_dopt.sites.proposal.Proposal._needs_snapshot", every_ten_rounds)
         patch.setattr("lightning_dopt.sites.pace.Pace.with_times", lambda _, offer: offer)
         (folder / "progress.json").write_bytes(bytes(20))  # as after a power cut
+        yield
+
+
+def fit(folder, steps, checkpoint=None):
+    """Train as the host's own machine, and return the step and the state with which it has begun."""
+    began = []
+
+    def note(fitting, module, *_):
+        if not began:
+            began.extend([fitting.global_step, {name: t.clone() for name, t in module.state_dict().items()}])
+
+    with launched(folder):
         callback = LambdaCallback(on_train_batch_start=note)
-        trainer("slow_link", 1, max_steps=steps, max_epochs=-1, callbacks=[callback]).fit(Counting(), regression())
+        fitting = trainer("slow_link", 1, max_steps=steps, max_epochs=-1, callbacks=[callback])
+        fitting.fit(Counting(), regression(), ckpt_path=checkpoint)
+        fitting.save_checkpoint(folder / "last.ckpt")
     return began
 
 
@@ -131,11 +140,29 @@ def test_the_run_continues_from_the_model_that_an_export_of_the_step_has(folder,
     assert not any(torch.equal(earlier[name], last[name]) for name in last)
 
     main(["rewind", str(folder), "--step", str(step)])
-    began, state = fit(folder, step + 16)
+    began, state = fit(folder, step + 16, folder / "last.ckpt")
     assert began == step
     torch.testing.assert_close(state, earlier, rtol=0, atol=0)
     assert read_model(str(folder))["step"] == step + 16
     torch.testing.assert_close(read_model(str(folder / "before-rewind-1"))["state_dict"], last, rtol=0, atol=0)
+
+
+def test_a_plain_loop_resumes_only_checkpoints_from_after_the_rewind(tmp_path):
+    def loop(steps):
+        model = torch.nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with launched(tmp_path), attach(model, optimizer, "slow_link") as run:
+            resumed = run.resume(tmp_path / "last.pt")
+            for _ in run.steps(steps):
+                model(torch.ones(1, 4)).square().sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            run.save(tmp_path / "last.pt")
+        return resumed
+
+    assert [loop(8), loop(32)] == [0, 8]
+    main(["rewind", str(tmp_path), "--step", "8"])
+    assert [loop(16), loop(24)] == [0, 16]
 
 
 def test_a_machine_of_the_old_history_can_neither_write_nor_read_after_a_rewind(folder):
