@@ -112,7 +112,9 @@ class History:
         is_shared = saved.apart is None
         if saved.head is None or not (is_shared or as_placeholder):
             return False
+        self.changing = True
         if not await saved.load(self.anchors, self.member.layout):
+            self.changing = False
             return False
         self._move_to(saved.head)
         self.is_loaded = is_shared
@@ -144,8 +146,10 @@ class History:
             self.first_upload = first, await self.blobs()
 
     async def _round(self, first: Record) -> None:
+        self.changing = True
         for anchor in self.anchors.values():
             await asyncio.to_thread(anchor.round, first.exact)
+        self.changing = False
 
     async def _load_cheapest(self, known: Sequence[str] = ()) -> None:
         if self.member.compacts:

@@ -172,7 +172,7 @@ class Outages:
         self.pace.watch(late=True)
 
     async def _keep_unsent_steps(self, alone: Alone) -> None:
-        """Move the steps since the last rounds alone onto the run's model, if they are few, or as far as no site has repeated them."""
+        """Move the steps since the last round onto the run's model: all of a few, or else those that no site has repeated."""
         held = self.counter.step - alone.step
         kept = 1.0
         if alone.is_dropped or not alone.holds:

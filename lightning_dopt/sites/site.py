@@ -151,15 +151,7 @@ class Site:
         self.history.pretrained = pretrained
         resumed = starting.Resumed(start, own, is_of_run=run == model["creator"] or (run is None and own is not None))
         saved = await own_copy.of_run(self.entry, model["creator"])
-        may_use_copy = self.entry.copy is not None and (resumed.is_of_run or start <= model["start"])
-        is_away = may_use_copy and await starting.load_copy(self.history, saved)
-        if is_away:
-            self._origin = saved
-        else:
-            await joining.confirm(self.entry)
-            await starting.load_run(self.history, self.created, saved, lambda: self._load_if_begun(model, start))
-            if self.entry.has_calendar:
-                await self._open_calendar()
+        is_away = not await self._load_history(model, saved, resumed)
         await self._load_untrained(model, start)
         self._is_newcomer = start < self.head.reached
         alone = await self._load_live(saved, resumed, is_away)
@@ -178,6 +170,24 @@ class Site:
         if self.options.folder is not None and not self.entry.hosts:
             await self._begin_own_copy(model, at_once=has_only_copy)
         return model
+
+    async def _load_history(self, model: Mapping[str, Any], saved: Saved | None, resumed: starting.Resumed) -> bool:
+        """Load the run's present anchors. Return ``False`` if the store is silent, so that they are the ``saved`` ones."""
+
+        async def load() -> None:
+            await joining.confirm(self.entry)
+            await starting.load_run(self.history, self.created, saved, lambda: self._load_if_begun(model, resumed.step))
+
+        # The step of another run's checkpoint cannot be checked without the store.
+        may_use_copy = resumed.is_of_run or resumed.step <= model["start"]
+        copy = await starting.load_run_or_copy(self.history, load, saved if may_use_copy else None)
+        if copy is not None:
+            self._origin = copy
+            self.entry.copy = copy.client
+            self.untrained = None  # the silence may have interrupted their download
+        elif self.entry.has_calendar:
+            await self._open_calendar()
+        return copy is None
 
     async def _enter_late(self) -> None:
         await joining.confirm(self.entry)

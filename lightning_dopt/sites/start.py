@@ -76,20 +76,38 @@ async def load_run(
         history.continues = history.head
 
 
-async def load_copy(history: History, saved: Saved | None) -> bool:
-    """Begin from this machine's own copy while the store is silent. Return ``False`` if the site must wait for it instead."""
-    member = history.member
-    if saved is None or saved.head is None or not may_train_alone(member):
-        return False
+async def load_run_or_copy(history: History, load: Callable[[], Awaitable[None]], saved: Saved | None) -> Saved | None:
+    """Await ``load``. If the store is or falls silent, begin from this machine's own copy instead, and return that."""
+    if saved is not None and _allows_start(history.member, saved):
+        if not history.client.is_cut_off and await _ends_before_silence(history, load()):
+            return None
+        if await history.continue_from(saved, as_placeholder=True):
+            if history.head.calendar is None and saved.record.calendar is not None:
+                history.member.openings[history.head.step] = saved.record.calendar
+            return saved
+    await load()
+    return None
+
+
+def _allows_start(member: Member, saved: Saved) -> bool:
     calendar = saved.record.calendar
     # Only the store knows what has followed an end.
-    if saved.head.last or (calendar is not None and calendar.ended):
+    if saved.head is None or saved.head.last or (calendar is not None and calendar.ended):
         return False
-    if not await history.continue_from(saved, as_placeholder=True):
-        return False
-    if saved.head.calendar is None and calendar is not None:
-        member.openings[saved.head.step] = calendar
-    return True
+    return may_train_alone(member)
+
+
+async def _ends_before_silence(history: History, work: Awaitable[None]) -> bool:
+    task = asyncio.ensure_future(work)
+    try:
+        while not task.done():
+            if history.client.is_cut_off and not history.changing:
+                return False
+            await asyncio.wait([task], timeout=1.0)
+        task.result()
+        return True
+    finally:
+        task.cancel()
 
 
 async def resume_alone(

@@ -98,7 +98,8 @@ class SiteTensors:
         count = sum(math.prod(self._shapes[name]) for name in names)
         if lack := lack_on_host((HOST_COPIES + OUTAGE_COPIES) * count * self.dtype.itemsize):
             raise RefusalError(
-                f"{OWNER}: the shared model with its state and its copy for an outage {lack}; train LoRA adapters, or use a machine with more memory"
+                f"{OWNER}: the shared model with its state and its copy for an outage {lack}; train LoRA adapters, "
+                "or use a machine with more memory"
             )
 
     @property
