@@ -91,6 +91,8 @@ def _quantized(values: Tensor, bits: int, repeatable: bool) -> tuple[Tensor, Ten
     scales = blocks.abs().amax(dim=1, keepdim=True) / (top + 0.25)
     if repeatable:  # the next power of two, by which division and multiplication are exact on any hardware
         scales = ((scales.view(torch.int32) & _EXPONENT) + _DOUBLE).view(torch.float32)
+    else:  # a scale that is rounded down would clip the largest value
+        scales *= 1 + torch.finfo(torch.bfloat16).eps
     scales = scales.clamp(min=torch.finfo(torch.float32).tiny).bfloat16()
     levels = (blocks / scales.float()).round_().clamp_(-top, top)
     return levels.to(torch.int16 if bits > 8 else torch.int8), scales

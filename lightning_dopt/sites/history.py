@@ -11,7 +11,7 @@ from itertools import count
 from lightning_dopt.errors import as_refusal
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import DamagedError
-from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_in
+from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_after
 
 from . import added, anchors, fitting, pretrained, shortcuts, snapshots, trees
 from .anchors import Anchor
@@ -292,7 +292,7 @@ class History:
         while (record := await read_record(self.client, self.round.step)) is not None:
             # A pass replays all rounds that were closed when it began. Each should leave fewer than the one before.
             if record.step > goal:
-                behind = [step for step in steps_in(await self.client.names("rounds")) if step > self.head.step]
+                behind = await steps_after(self.client, self.head.step)
                 goal = max(behind, default=record.step)
                 if len(behind) >= max(nearest, 2):
                     passes += 1

@@ -18,10 +18,10 @@ from lightning_dopt_command.store.log import Offer, Record, at
 
 from . import compact, differences, snapshots, trees
 from .alone import Alone, Apart
-from .anchors import IN_MEMORY, norm_of
+from .anchors import IN_MEMORY, norm_of, with_sizes
 from .fragments import FlatFragment
 from .history import History
-from .screening import Screen
+from .screening import BUFFER_LIMIT, Screen
 from .sender import OfferSender
 from .snapshots import Blob
 from .steps import StepCounter
@@ -138,14 +138,19 @@ class Reunion:
         alone = self.alone
         steps = alone.step - alone.apart.step
         run_steps = head.reached - alone.apart.step
-        if 2 * run_steps < steps or alone.is_written:
+        if 2 * run_steps < steps or head.usual is None:
             return False
-        shared = {fragment: self.history.anchors[fragment] for fragment in self._common() if not fragment.buffers}
-        norm = differences.distance({fragment: alone.anchors[fragment] for fragment in shared}, shared)
-        scale = math.hypot(*(norm_of(anchor.values) for anchor in shared.values()))
-        change = replace(self._blank, norm=norm, scale=scale, steps=steps + run_steps, rate=self.member.rate)
-        screen = Screen(head.usual, shared, self.member.layout.rounds_per_period)
-        return not math.isfinite(norm) or screen.excess(change) > 0
+        own = {fragment: alone.anchors[fragment] for fragment in self._common()}
+        if alone.is_written:
+            norm = math.hypot(*(norm_of(anchor.values) for fragment, anchor in own.items() if not fragment.buffers))
+        else:
+            norm = differences.distance(own, self.history.anchors)
+        change = replace(
+            self._blank, norm=norm, steps=steps + run_steps, rate=self.member.rate, written=alone.is_written
+        )
+        change = with_sizes(change, self.history.anchors, {fragment: anchor.values for fragment, anchor in own.items()})
+        screen = Screen(head.usual, own, self.member.layout.rounds_per_period)
+        return change.buffers > BUFFER_LIMIT or screen.excess(change) > 0
 
     def _common(self) -> list[FlatFragment]:
         """Return the fragments of both models. The run may have added some, or lost the record that did."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from statistics import median_low
 
-from lightning_dopt_command.store.log import OUTSIZED, Offer, Usual
+from lightning_dopt_command.store.log import NOT_FINITE, OUTSIZED, Offer, Usual
 
 from .fragments import FlatFragment
 
@@ -88,7 +88,8 @@ class Screen:
 
     def following(self, listed: Sequence[Offer], adds: bool = False) -> Usual:
         """Return the history after a round with these weighed offers. ``adds``: it adds unfrozen weights."""
-        usual = self.usual
+        reset = sorted({offer.number for offer in listed if offer.excess or offer.problem == NOT_FINITE})
+        usual = replace(self.usual, suspects=[number for number in self.usual.suspects if number not in reset] + reset)
         counted = [offer for offer in listed if offer.weight and offer.norm and not offer.written]
         if not counted:
             return replace(usual, doubts=usual.doubts + any(offer.excess for offer in listed))

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from lightning_dopt_command.store.client import DamagedError, now
-from lightning_dopt_command.store.log import Record, at, read_record, steps_in
+from lightning_dopt_command.store.log import Record, at, read_record, steps_after
 
 from . import snapshots
 from .heartbeats import BEHIND_SILENCE, Heartbeats
@@ -27,14 +27,16 @@ class _Way(NamedTuple):
 
 async def snapshot_to_load(member: Member, heartbeats: Heartbeats, head: Record | None) -> int | None:
     """Return the step of a snapshot that costs less than replaying from ``head``, if there is one or will be soon."""
-    steps = steps_in(await member.client.names("rounds"))
-    newest = await read_record(member.client, max(steps, default=member.start))
+    listed = await snapshots.complete(member.client, member.start)
+    # The records before the newest snapshot may be very many.
+    step = max([member.start if head is None else head.step, *(step for step, _ in listed)])
+    newest = await read_record(member.client, max(await steps_after(member.client, step), default=step))
     if newest is None:
         return None
     way = _Way(math.inf if head is None else newest.total_bytes - head.total_bytes, None)
     if way.nbytes <= member.layout.compact_bytes:
         return None
-    stored = await _from_snapshot(member, newest)
+    stored = await _from_snapshot(member, listed, newest)
     if stored.nbytes < way.nbytes:
         way = stored
     if _gains_by_asking(member, newest, way):
@@ -42,9 +44,9 @@ async def snapshot_to_load(member: Member, heartbeats: Heartbeats, head: Record 
     return way.snapshot
 
 
-async def _from_snapshot(member: Member, newest: Record) -> _Way:
+async def _from_snapshot(member: Member, listed: list[tuple[int, str]], newest: Record) -> _Way:
     client = member.client
-    for step, site in await snapshots.complete(client, member.start):
+    for step, site in listed:
         with suppress(DamagedError):
             nbytes = member.layout.snapshot_bytes
             index = json.loads(await snapshots.needed(client, at("snapshots", step, site)))

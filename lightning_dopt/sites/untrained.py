@@ -62,8 +62,11 @@ class UntrainedTensors(Protocol):
 
 
 def keeper_of(record: Record) -> Offer | None:
-    """Return the offer of the site with the lowest number, among the fast ones in a round."""
+    """Return the offer of the site with the lowest number, among the healthy and fast ones in a round."""
     offers = [offer for offer in record.on_time.values() if not offer.problem]
+    if record.usual is not None:
+        for number in reversed(record.usual.suspects):
+            offers = [offer for offer in offers if offer.number != number] or offers
     timed = [offer for offer in offers if offer.step_seconds]
     if timed:
         fastest = min(offer.step_seconds for offer in timed)

@@ -340,6 +340,8 @@ class Usual:
     """The numbers of up to two sites that have been counted."""
     doubts: int = 0
     """Rounds in a row in which all changes were too large."""
+    suspects: list[int] = field(default_factory=list)
+    """The numbers of the sites that have been reset, the latest last. Their moving averages have seen the bad weights."""
 
 
 @dataclass(frozen=True)
@@ -492,6 +494,11 @@ async def read_record(client: Client, step: int, expected: bool = False) -> Reco
 def steps_in(names: Iterable[str]) -> list[int]:
     """Return the distinct steps of listed names, in order."""
     return sorted({step for step in map(step_of, names) if step is not None})
+
+
+async def steps_after(client: Client, step: int) -> list[int]:
+    """List the steps of the records after a step."""
+    return [found for found in steps_in(await client.names("rounds", after=f"{step:010}")) if found > step]
 
 
 def run_object(manifest: dict[str, Any], secret: str | None, salt: bytes) -> bytes:

@@ -16,6 +16,7 @@ from safetensors.torch import load
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
+from lightning_dopt.sites.pretrained import nothing
 from lightning_dopt.sites.site import Site
 from lightning_dopt_command.store.client import now
 from tests.support.virtual_store import Bucket, VirtualStore, run_virtually
@@ -75,6 +76,7 @@ class Run:
     busy: dict = field(default_factory=dict)
     starts: int = 0
     watches: bool = True
+    pretrained: object = nothing
 
     def __post_init__(self):
         shapes = {name: t.shape for name, t in self.tensors().items()}
@@ -99,7 +101,7 @@ class Run:
         weights = Tensors(self.tensors())
         site = self.sites[name] = Site(entry, self.layout, weights, steps or self.steps)
         try:
-            await site.join()
+            await site.join(pretrained=lambda: self.pretrained)
             while not site.ended:
                 self.note(site)
                 site.skip()
@@ -124,7 +126,8 @@ class Run:
         return await asyncio.gather(*sites)
 
     def note(self, site):
-        if self.watches and getattr(site, "noted", None) is not site.head and not site.history.changing:
+        is_at_head = site.history.is_loaded and not site.history.changing
+        if self.watches and getattr(site, "noted", None) is not site.head and is_at_head:
             site.noted = site.head
             anchors = b"".join(anchor.values.numpy().tobytes() for anchor in site.history.anchors.values())
             self.seen.setdefault(site.head.step, set()).add((site.head.digest, hashlib.sha256(anchors).hexdigest()))
