@@ -42,8 +42,6 @@ class Handlers:
     """Checks the credential of each request, and then answers it. ``name`` is that of the hosting machine."""
 
     def __init__(self, listener: Listener, objects: Objects, name: str = "", routes: Routes | None = None) -> None:
-        self.transferred_at = 0.0
-        """When a block of a large object has last come or gone."""
         self._name = name
         self._own_client: str | None = None
         self._served = 0
@@ -160,8 +158,6 @@ class Handlers:
                         break
                     await connection.wait(response.write(block))
                     left -= len(block)
-                    if opened.length > wire.SMALL:
-                        self.transferred_at = time.monotonic()
                     if not connection.is_own:
                         self._served += len(block)
             except OSError:
@@ -193,7 +189,6 @@ class Handlers:
             async for block in blocks:
                 await upload.add(start, block)
                 start += len(block)
-                self.transferred_at = time.monotonic()
         except OSError:
             async for _ in blocks:  # a client that is still sending would see a reset instead of the reason
                 pass

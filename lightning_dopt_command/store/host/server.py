@@ -128,11 +128,6 @@ class Host:
             return {}
         return {name: time.monotonic() - heard for name, heard in list(self._handlers.feeds.heard.values())}
 
-    def seconds_since_transfer(self) -> float:
-        """Return the time for which no large object has been uploaded or downloaded."""
-        assert self._handlers is not None
-        return time.monotonic() - self._handlers.transferred_at
-
     def _ask_to_end(self) -> None:
         self._is_ending = True
         with contextlib.suppress(RuntimeError):  # during a pause there is no event loop
