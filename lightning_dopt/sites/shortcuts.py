@@ -70,6 +70,9 @@ def _gains_by_asking(member: Member, newest: Record, way: _Way) -> bool:
     if not member.compacts or newest.last or member.hosts:
         return False
     saved_bytes = way.nbytes - GAIN * member.layout.compact_bytes
+    # A site at the host stores it without a link, while the download may have to cross that host's home uplink.
+    if member.client.store.pushes and any(offer.name == member.founder and offer.upload for offer in newest.counted):
+        return saved_bytes > 0
     return saved_bytes / (DOWNLOAD * member.home_rate) > _upload_seconds(member, newest)
 
 
