@@ -7,10 +7,12 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Literal
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.comm import plain, relayed
 from lightning_dopt.comm.host import on_host
 from lightning_dopt.errors import RefusalError
 
@@ -73,6 +75,11 @@ def make_pipeline(
             f"make_pipeline(engine='torch'): sends tensors from {far[0]}, which needs a group over '{BOTH}', not "
             f"{str(dist.get_backend(group))!r}; use engine='native'"
         )
+    # The machines of a hosted run may differ, and so do the messages of torch's engine between its versions.
+    if relayed.is_active() and len(set(plain.all_gather((str(torch.__version__), served), group))) > 1:
+        if engine == "torch":
+            raise RefusalError("make_pipeline(engine='torch'): the machines differ in torch; use engine='native'")
+        engine = "native"
     if engine == "torch" or (engine == "auto" and known and served and not given):
         return TorchPipeline(stages, program, loss, inputs, seed, timeout, group, context)
     return Pipeline(stages, program, loss, inputs, activation_link, gradient_link, seed, timeout, group, context)
