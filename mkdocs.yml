@@ -132,6 +132,7 @@ nav:
           - Plain torch, Fabric and Hugging Face: guides/other_loops.md
       - Ready-made jobs:
           - Fine-tune a language model: guides/finetune_llm.md
+          - Split a large model: guides/finetune_split.md
           - Pre-train a language model: guides/pretrain_llm.md
           - Classify texts: guides/classify_text.md
           - Fine-tune on images: guides/finetune_vision.md

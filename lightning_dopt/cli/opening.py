@@ -10,6 +10,7 @@ from torch import Tensor
 from lightning_dopt.callbacks.run_state import has_whole_model
 from lightning_dopt.lightning import Callback, LightningModule, StrategyRegistry
 from lightning_dopt.strategies.link import has_other_machines
+from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.sites.reporter import devices_in_words
 from lightning_dopt_command.units import number
 
@@ -75,7 +76,7 @@ def _weights(trainer: Any) -> str:
 
 def _held(parameter: Tensor) -> int:
     """Return the number of a parameter's weights that this rank holds."""
-    if parameter.is_meta:
+    if parameter.is_meta or is_absent(parameter):
         return 0
     if hasattr(parameter, "to_local"):
         return parameter.to_local().numel()

@@ -21,7 +21,7 @@ from tests.support.forked import Forked
 from tests.support.full import FULL
 from tests.support.hosted_commands import until
 from tests.support.ports import free_port
-from tests.support.versions import QUANTIZES
+from tests.support.versions import QUANTIZES, SPLIT_MODELS
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
@@ -169,7 +169,8 @@ def run(job):
 
 def marked(page):
     downloads = "vision/finetune" in "".join(BLOCK.findall(page.read_text()))
-    return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads)
+    splits = page.stem == "finetune_split"
+    return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads + [SPLIT_MODELS] * splits)
 
 
 @pytest.mark.trainer

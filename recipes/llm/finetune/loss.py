@@ -99,11 +99,6 @@ def shape_after(head: Any, run: Callable[[Tensor], Tensor], config: Any) -> Shap
         return _shape_of(run(head.weight.new_zeros(1, 1, head.in_features)), _probe(head), config)
 
 
-def rows_of_chunk(weight: Tensor) -> int:
-    """Return the largest number of positions for which the logits of a head exist at once."""
-    return max(_ROWS, weight.shape[1] // 2, _ELEMENTS // len(weight))
-
-
 def _is_plain(head: Any) -> bool:
     """Check for a layer that has its whole weight now, and that only the strategy watches."""
     if type(head) is not nn.Linear or type(head.weight) not in (nn.Parameter, Tensor) or "forward" in vars(head):
@@ -146,9 +141,11 @@ def _wide(tensor: Tensor) -> Tensor:
     return tensor.to(torch.promote_types(tensor.dtype, torch.float32))
 
 
-def cross_entropy(hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, shape: Shape) -> Tensor:
-    """Return the sum of the losses of a linear head for ``hidden``, shape (N, width)."""
-    rows = rows_of_chunk(weight)
+def cross_entropy(
+    hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, shape: Shape, rows: int | None = None
+) -> Tensor:
+    """Return the sum of the losses of a linear head for ``hidden``, shape (N, width), in chunks of ``rows`` positions."""
+    rows = rows or max(_ROWS, weight.shape[1] // 2, _ELEMENTS // len(weight))
     if len(hidden) <= rows:
         return _whole(hidden, weight, bias, targets, shape)
     loss: Tensor = _Chunked.apply(hidden, weight, bias, targets, shape, rows, torch.is_grad_enabled())

@@ -22,12 +22,13 @@ from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 from lightning_dopt_command.units import as_bytes
 
 from ...errors import InputError
-from .loss import rows_of_chunk
 
 ADVICE = (
     "try --model.lora 8 --model.quantize 4 --model.dtype bfloat16, or split the model over several machines with "
     "`dopt host --machines 2 -- dopt fit -c llm/finetune_split`"
 )
+LOGIT_ROWS = 512
+"""The most positions for which the logits of a split model exist at once."""
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
 _FLOAT = 4
@@ -121,7 +122,7 @@ class Needs:
     def logits(self, tokens: int) -> float:
         """Return the bytes of the logits that exist at once, with their softmax and their gradient."""
         weight = self._model.get_output_embeddings().weight
-        return 3 * _FLOAT * len(weight) * min(tokens, rows_of_chunk(weight))
+        return 3 * _FLOAT * len(weight) * min(tokens, LOGIT_ROWS)
 
 
 def recomputes(module: nn.Module) -> bool:

@@ -135,7 +135,9 @@ class StageLoader:
         assert self.shape is not None
         head = self._module.model.get_output_embeddings()
         trained = targets != IGNORED
-        return loss.cross_entropy(hidden[trained], head.weight, head.bias, targets[trained], self.shape)
+        return loss.cross_entropy(
+            hidden[trained], head.weight, head.bias, targets[trained], self.shape, memory.LOGIT_ROWS
+        )
 
     def save(self, checkpoint: dict[str, Any]) -> None:
         """Note the cut in a checkpoint."""
