@@ -21,14 +21,17 @@ _CONTAINERS = ("model", "language_model", "vision_model", "base_layer")
 def skeleton(name: str, lora: int, dtype: str, attention: str | None = None, **adapters: Any) -> Any:
     """Create the model that ``causal_lm.load`` returns, with its adapters. Pretrained weights are NaN, and take no memory."""
     import transformers
-    from accelerate import init_empty_weights  # type: ignore[import-untyped]
 
     config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     auto: Any = transformers.AutoModelForCausalLM
     with torch.random.fork_rng(devices=[]):
-        # Buffers, such as rotary tables, are not in the files, and must be computed.
-        with init_empty_weights(include_buffers=False):
+        with torch.device("meta"):
             model = auto.from_config(config, dtype=getattr(torch, dtype), attn_implementation=attention)
+        # Buffers, such as rotary tables, are not in the files. They are computed as from_pretrained does it.
+        for module in model.modules():
+            for leaf, buffer in list(module.named_buffers(recurse=False)):
+                setattr(module, leaf, torch.zeros_like(buffer, device="cpu"))
+        model.initialize_weights()
         for module in model.modules():
             for leaf, parameter in list(module.named_parameters(recurse=False)):
                 nothing = torch.full((), torch.nan, dtype=getattr(torch, dtype)).expand(parameter.shape)

@@ -16,6 +16,8 @@ from ...errors import InputError
 from .data import TextData
 from .memory import Needs
 
+_GAPS = 1.05
+"""Allocators leave gaps between tensors."""
 _SLACK = 1.2
 """Cuts up to this much slower than the fastest count as equally fast, since speeds are measured only roughly."""
 
@@ -69,7 +71,8 @@ class Cuts:
         self._work[-1] += sum(p.numel() for p in after.parameters()) * float(split.targets.sum() / lengths.sum())
 
     def _bytes(self, rank: int, first: int, end: int) -> float:
-        return self._fixed[rank] + sum(self._weights[first:end]) + self._in_flight[rank] * sum(self._kept[first:end])
+        activations = self._in_flight[rank] * sum(self._kept[first:end])
+        return _GAPS * (self._fixed[rank] + sum(self._weights[first:end]) + activations)
 
     def _fullness(self, rank: int, first: int, end: int) -> float:
         return self._bytes(rank, first, end) / max(1, self._devices[rank].free)

@@ -144,7 +144,7 @@ def _wide(tensor: Tensor) -> Tensor:
 def cross_entropy(
     hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, shape: Shape, rows: int | None = None
 ) -> Tensor:
-    """Return the sum of the losses of a linear head for ``hidden``, shape (N, width), in chunks of ``rows`` positions."""
+    """Return the summed loss of a linear head for ``hidden``, shape (N, width), in chunks of ``rows`` positions."""
     rows = rows or max(_ROWS, weight.shape[1] // 2, _ELEMENTS // len(weight))
     if len(hidden) <= rows:
         return _whole(hidden, weight, bias, targets, shape)

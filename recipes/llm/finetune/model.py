@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
 from torch import Tensor
@@ -270,9 +270,12 @@ class CausalLM(WholeRun):
         total, _ = self._forward(batch)
         return total
 
-    def loss_count(self, batch: Batch) -> int:
-        """Tell a pipeline that micro-batches count by their rows. It would compute each loss twice to find that out."""
-        return len(batch[0])
+    @property
+    def loss_count(self) -> Callable[[Batch], int] | None:
+        """Tells a pipeline that micro-batches count by their rows. It would compute each loss twice to find that out."""
+        if self._trainer is None or not isinstance(self.trainer.strategy, PipelineStrategy):
+            return None
+        return lambda batch: len(batch[0])
 
     @override
     def on_train_batch_start(self, batch: Batch, batch_idx: int) -> None:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from .model import CausalLM
 
 _KEY = "lightning_dopt.split"
+_RESERVE = 100e6
+"""Bytes that threads and the workspaces of libraries take once training has begun."""
 _SCHEDULES = ("eager_1f1b", "1f1b", "gpipe")
 """The schedules with one stage for each rank."""
 
@@ -182,7 +184,7 @@ class StageLoader:
 
     def _device(self) -> Device:
         strategy = self._strategy
-        free = memory.free_bytes(strategy.root_device, strategy.num_processes)
+        free = max(0, memory.free_bytes(strategy.root_device, strategy.num_processes) - _RESERVE)
         if self._memory_gb is not None:
             free = min(free, self._memory_gb * 1e9)
         speed = speeds.device_speed(strategy.root_device, self._module.model.dtype)
