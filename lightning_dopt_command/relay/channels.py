@@ -39,6 +39,8 @@ class Channel:
         self._confirmed = 0
         self._next = 0
         """The number of the next message for the link."""
+        self.is_paused = False
+        """Whether messages may have been lost. Further ones would only fill the link, until the receiver says which."""
         self._turn = asyncio.Lock()
         self._has_room = asyncio.Event()
 
@@ -88,14 +90,14 @@ class Channel:
 
     def reconnected(self) -> None:
         """Ask the other machine to continue with the first message that is missing here."""
-        self._asks_to_repeat = True
+        self._asks_to_repeat = self.is_paused = True
         self._wake()
 
     def next_body(self) -> bytes | None:
         """Return the contents of the next frame, if there is one."""
         if self._asks_to_repeat:
             body = _HEAD.pack(_REPEAT, self._received, self._used)
-        elif self._unsent:
+        elif self._unsent and not self.is_paused:
             body = _HEAD.pack(_MESSAGE, self._next, self._used) + self._kept[self._next - self._confirmed]
             self._next += 1
             self._has_room.set()
@@ -114,6 +116,7 @@ class Channel:
             self._kept_bytes -= _cost(self._kept.popleft())
             self._confirmed += 1
         if kind == _REPEAT:
+            self.is_paused = False
             self._next = min(number, self._confirmed + len(self._kept))
             self._wake()
         self._next = max(self._next, self._confirmed)
@@ -153,6 +156,11 @@ class Channels:
 
             key = hashlib.scrypt(secret.encode(), salt=self._attempt, n=2**15, r=8, p=1, maxmem=2**26, dklen=32)
             self._cipher = AESGCM(key)
+
+    def disconnected(self) -> None:
+        """Note that this machine's WebSocket has broken."""
+        for channel in self.to.values():
+            channel.is_paused = True
 
     def next_frame(self) -> bytes | None:
         """Return the next frame for the host, if there is one. The channels take turns."""

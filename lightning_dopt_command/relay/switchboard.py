@@ -155,5 +155,6 @@ class Switchboard:
                 elif line.frames:
                     line.queued -= len(line.frames[0])
                     await socket.send_bytes(line.frames.popleft())
+                    await asyncio.sleep(0)  # a send to a broken connection never waits
                 elif not await is_set_within(line.has_news, messages.HEARTBEAT):
                     await socket.send_str("")

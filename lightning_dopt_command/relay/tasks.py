@@ -1,9 +1,11 @@
-"""Small tools for the tasks of the relay."""
+"""Small tools for the tasks and sockets of the relay."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any
 
 
@@ -15,6 +17,12 @@ async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
     finally:
         waiting.cancel()
     return event.is_set()
+
+
+def keep_queue_short(connection: Any) -> None:
+    """Let the system queue few unsent bytes for a socket. Receipts and short messages would wait behind them."""
+    with suppress(OSError, AttributeError):  # not every system has the option
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 << 10)
 
 
 class Tasks:

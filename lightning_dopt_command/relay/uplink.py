@@ -12,7 +12,7 @@ import aiohttp
 from lightning_dopt_command.relay import messages
 from lightning_dopt_command.relay.channels import Channels
 from lightning_dopt_command.relay.messages import Report, View
-from lightning_dopt_command.relay.tasks import is_set_within
+from lightning_dopt_command.relay.tasks import is_set_within, keep_queue_short
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.dialer import FAILURES, Dialer, proxy_for
 from lightning_dopt_command.store.host.invitation import Invitation
@@ -77,11 +77,14 @@ class Uplink:
                 self.taken_name = query["name"]
             return
         self.has_old_host = False
+        keep_queue_short(socket.get_extra_info("socket"))
         sending = asyncio.create_task(self._send(socket))
         try:
             await self._receive(socket)
         finally:
             sending.cancel()
+            if self.channels is not None:
+                self.channels.disconnected()
 
     async def _receive(self, socket: aiohttp.ClientWebSocketResponse[bool]) -> None:
         while True:
@@ -105,5 +108,6 @@ class Uplink:
                     await socket.send_str(messages.as_text(told))
                 elif self.channels is not None and (frame := self.channels.next_frame()):
                     await socket.send_bytes(frame)
+                    await asyncio.sleep(0)  # a send to a broken connection never waits
                 elif not await is_set_within(self.has_news, messages.HEARTBEAT):
                     await socket.send_str("")
