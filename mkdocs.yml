@@ -142,6 +142,7 @@ nav:
       - Machines:
           - Host and join a run: guides/host_and_join.md
           - Your script in a hosted run: guides/hosted_scripts.md
+          - Other strategies by invitation: guides/hosted_ranks.md
           - Connecting machines: guides/connecting.md
           - Train through a bucket: guides/shared_bucket.md
           - A cluster with fixed ranks: guides/two_machines.md
@@ -229,6 +230,7 @@ nav:
       - Overview: measurements/index.md
       - Slow links: measurements/slow_links.md
       - Hosted runs: measurements/hosted.md
+      - Fixed ranks through a host: measurements/relay.md
       - TRL behind a slow link: measurements/other_loops.md
       - Local updates: measurements/local_updates.md
       - Compressed gradients: measurements/compression.md

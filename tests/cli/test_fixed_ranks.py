@@ -63,6 +63,12 @@ def test_all_ranks_restart_from_the_last_checkpoint_after_a_crash_in_any_fit(mac
     assert not (other.folder / "dopt_run").exists()
 
 
+def test_a_restart_keeps_early_stopping_and_the_best_checkpoint(machines):
+    job = {"strategies": ["usual", "gossip"]}
+    host = machines.host(2, job | {"faults": {"usual 12": "error", "gossip 1": "error"}})
+    assert results_of([host, machines.join("b", job)]) == machines.over_plain_gloo(2, job)
+
+
 def test_killed_machines_return_with_their_numbers(machines):
     job = {"strategies": ["gossip"], "steps": 16}
     of_host = job | {"faults": {"gossip 13": "wait"}}
@@ -164,7 +170,9 @@ class TestMockGpu:
 
     def test_gloo_runs_between_machines_and_nccl_within_one(self, machines):
         job = {"strategies": ["diloco", "flexdemo"], "accelerator": "far", "devices": 2, "backends": True}
-        first, second = results_of([machines.host(2, job), machines.join("b", job)])
+        # The device must be there before the first backward pass of a process, so these are no forks.
+        host = machines.host(2, job, "--restarts", "0", python=sys.executable)
+        first, second = results_of([host, machines.join("b", job, "--restarts", "0", python=sys.executable)])
         assert first["diloco"] == second["diloco"]
         for name in job["strategies"]:
             groups = {(tuple(ranks), backend) for ranks, backend in second[f"{name} backends"] if len(ranks) > 1}

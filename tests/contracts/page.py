@@ -99,6 +99,7 @@ These patches remain:
 | the import | Lightning's `saving.pl_load` | `load_from_checkpoint` of this package's checkpoints and of folders of shards |
 | the import | `_CheckpointConnector._select_ckpt_path` | fits under `dopt host` and `dopt join`, where it notices a forgotten strategy. An entry point of Lightning imports the package there |
 | the first strategy | `_CheckpointConnector._select_ckpt_path`, `resume_start` | this package's strategies: ranks agree on the checkpoint |
+| the first fixed ranks under `dopt host` or `dopt join` | how `torch.distributed` encodes objects and creates groups | the whole process: nothing is unpickled, and groups across machines use gloo |
 | the first `SiteStrategy` | `BatchSizeFinder.setup`, `_check_scale_batch_size_configuration` | hosted machines with one device, which may search for a batch size |
 | the first `ShardedStrategy` | `DTensor.item`, `__float__`, `__int__`, `__bool__`, `data`, `__setitem__` | its modules: numbers are those of whole weights; `p.data = x` and `p[k] = x` reach the shards |
 | a split by tensor or experts | DTensor's rule for `detect_anomaly` | calls that torch would refuse |

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -12,6 +13,8 @@ import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -23,6 +26,9 @@ given = {"steps": 6, "nodes": 1, "devices": 1, "accelerator": "cpu", "lr": 0.05}
 result = {}
 if given["accelerator"] == "far":
     import tests.support.pretended_gpu  # noqa: F401
+    from tests.support import forked
+
+    subprocess.Popen = forked._started  # the further ranks need not import torch
 if "faults" in given:
     # The run saves as often as it can, and looks for `dopt stop` after each step.
     pauses.SHORTEST = pauses.USUAL = pauses._LOOK_SECONDS = 0.0
@@ -94,7 +100,9 @@ class Observer(Callback):
         before_step(self.name, trainer.global_step)
         if given.get("backends"):
             groups = dist.distributed_c10d._world.pg_group_ranks
-            result[f"{self.name} backends"] = [[list(ranks), dist.get_backend(g)] for g, ranks in groups.items()]
+            result[f"{self.name} backends"] = [
+                [list(ranks), dist.get_backend(g)] for g, ranks in groups.items() if dist.get_rank() in ranks
+            ]
 
 
 def fit(name):
@@ -117,6 +125,28 @@ def fit(name):
         enable_progress_bar=False,
         enable_model_summary=False,
     ).fit(module, data)
+    return module
+
+
+class Validated(Regression):
+    def validation_step(self, batch):
+        self.log("val_loss", self.training_step(batch), sync_dist=True)
+
+
+def usual_fit(name):
+    """Stop early, and validate the best checkpoint, which only the first machine has."""
+    module = Validated()
+    callbacks = [
+        Observer(name),
+        ModelCheckpoint(monitor="val_loss"),
+        EarlyStopping("val_loss", min_delta=9, patience=2),
+    ]
+    options = {"devices": 1, "num_nodes": given["nodes"], "logger": CSVLogger("."), "enable_progress_bar": False}
+    trainer = Trainer(strategy="gossip", accelerator="cpu", max_epochs=9, callbacks=callbacks, **options)
+    data = loader()
+    held_out = DataLoader(data.dataset, 60)
+    trainer.fit(module, data, held_out)
+    result["best"] = [trainer.global_step, trainer.validate(module, held_out, ckpt_path="best", verbose=False)]
     return module
 
 
@@ -164,7 +194,7 @@ def inspect_process():
 
 for name in given["strategies"]:
     torch.manual_seed(0)
-    trained = {"attach": plain_loop, "fabric": fabric_loop}.get(name, fit)(name)
+    trained = {"attach": plain_loop, "fabric": fabric_loop, "usual": usual_fit}.get(name, fit)(name)
     weights = [each.to_local() if hasattr(each, "to_local") else each for each in trained.parameters()]
     result[name] = hashlib.sha256(b"".join(each.detach().cpu().numpy().tobytes() for each in weights)).hexdigest()
 if given.get("inspects"):
