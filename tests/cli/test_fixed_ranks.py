@@ -174,9 +174,11 @@ class TestMockGpu:
         host = machines.host(2, job, "--restarts", "0", python=sys.executable)
         first, second = results_of([host, machines.join("b", job, "--restarts", "0", python=sys.executable)])
         assert first["diloco"] == second["diloco"]
-        for name in job["strategies"]:
+        expected = {((0, 1, 2, 3), "gloo"), ((0, 2), "gloo"), ((2, 3), "cpu:gloo,far:nccl")}
+        # Shards also ask for a group in which their CPUs agree on the used layers.
+        for name, more in (("diloco", set()), ("flexdemo", {((2, 3), "gloo")})):
             groups = {(tuple(ranks), backend) for ranks, backend in second[f"{name} backends"] if len(ranks) > 1}
-            assert groups == {((0, 1, 2, 3), "gloo"), ((0, 2), "gloo"), ((2, 3), "cpu:gloo,far:nccl")}
+            assert groups == expected | more
 
 
 @pytest.mark.skipif(not OTHER_PYTHON, reason="OTHER_PYTHON names an interpreter with another torch")
