@@ -57,7 +57,7 @@ def contents(path: str, longest: int) -> Iterator[Tensor]:
     # Each part costs round trips, so small ones are joined.
     waiting: list[Tensor] = []
     length = 0
-    for piece in (piece for part in parts for piece in part.split(longest)):
+    for piece in (piece for part in parts for piece in torch.split(part, longest)):
         if length + piece.numel() > longest:
             yield torch.cat(waiting)
             waiting, length = [], 0

@@ -12,12 +12,12 @@ from typing_extensions import override
 
 from lightning_dopt.comm import SyncError, relayed
 from lightning_dopt.errors import Refusal, RefusalError
-from lightning_dopt.lightning import SIGTERMException, _private, fabric  # type: ignore[attr-defined]
+from lightning_dopt.lightning import SIGTERMException, _private, fabric
 from lightning_dopt_command.relay import client
 from lightning_dopt_command.store.progress import Stage
 
 
-class HostedEnvironment(fabric.plugins.environments.LightningEnvironment):  # type: ignore[name-defined]
+class HostedEnvironment(fabric.plugins.environments.LightningEnvironment):
     """Lightning's usual environment, with the node rank that the host has given this machine."""
 
     def __init__(self, machine: relayed.Machine) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from lightning_dopt.comm import relayed
+from lightning_dopt.comm.relayed.stores import LauncherStore
 from lightning_dopt.processes.stop_step import StepAgreement
 from lightning_dopt_command.relay import client
 
@@ -29,6 +30,10 @@ class Pauses:
         step: The step from which they train.
         timeout: How long they wait for each other.
     """
+
+    _reason: str
+    _store: LauncherStore
+    _agreement: StepAgreement
 
     def __init__(self, fit: int, rank: int, size: int, step: int, timeout: timedelta) -> None:
         self._fit = fit

@@ -7,6 +7,9 @@ import itertools
 import socket
 import struct
 from contextlib import suppress
+from typing import Any
+
+from typing_extensions import override
 
 from lightning_dopt_command.relay import messages
 from lightning_dopt_command.relay.channels import Channels
@@ -21,6 +24,21 @@ MOST = 8192
 _HEAD = struct.Struct("!Bq")
 """The kind of a message, and the sender's number for the connection. The side that has dialed has the positive one."""
 _OPEN, _DATA, _CLOSE = range(3)
+
+
+class _RankReader(asyncio.StreamReader):
+    """Keeps the bytes that have come before a reset, which is how gloo ends its connections."""
+
+    @override
+    def set_exception(self, exc: BaseException) -> None:
+        self.feed_eof()
+
+
+async def _open_to_rank(**where: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    loop = asyncio.get_running_loop()
+    reader = _RankReader()
+    transport, protocol = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(reader), **where)
+    return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
 
 class Streams:
@@ -54,7 +72,7 @@ class Streams:
             with listener:
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await self.dial(machine, port, *await asyncio.open_connection(sock=accepted))
+            await self.dial(machine, port, *await _open_to_rank(sock=accepted))
 
         self.tasks.start(accept())
         return int(listener.getsockname()[1])
@@ -116,7 +134,7 @@ class Streams:
         if len(self._writers) >= MOST or port not in (STORE, *self.announced):
             raise ConnectionRefusedError
         if port != STORE:
-            return await asyncio.open_connection(LOOPBACK, port)
+            return await _open_to_rank(host=LOOPBACK, port=port)
         near, far = socket.socketpair()
         self.tasks.start(self.shared_store.serve(*await asyncio.open_connection(sock=far, limit=LONGEST_LINE)))
         return await asyncio.open_connection(sock=near)

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import random
+import socket
+import struct
 from contextlib import asynccontextmanager
 
 import pytest
@@ -83,6 +85,26 @@ def test_a_connection_does_not_notice_a_broken_link(tmp_path, monkeypatch, fault
             assert link.connections > len(accepted) == 1
             writer.close()
             await until(lambda: first.is_flushed(1) and second.is_flushed(0))
+
+    asyncio.run(main())
+
+
+def test_the_last_bytes_of_a_rank_arrive_although_it_resets_its_connection(tmp_path, monkeypatch):
+    monkeypatch.setattr(messages, "CHUNK", 10)
+
+    async def main():
+        async with two_machines(tmp_path) as (first, second, _):
+            accepted = asyncio.Future()
+            server = await asyncio.start_server(lambda *ends: accepted.set_result(ends), LOOPBACK, 0)
+            port = server.sockets[0].getsockname()[1]
+            first.announced.add(port)
+            with socket.create_connection((LOOPBACK, second.forward(0, port))) as rank:
+                reader, writer = await accepted
+                rank.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                rank.sendall(bytes(1000))
+            assert await reader.read() == bytes(1000)
+            writer.close()
+            server.close()
 
     asyncio.run(main())
 
