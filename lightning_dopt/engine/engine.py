@@ -41,6 +41,7 @@ from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner, anchors_by_name, lanes_of, of_parameters
 from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.engine.variates.ranks import LaneVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, Lane, mostly_16_bits
@@ -185,7 +186,10 @@ class Engine(EngineState):
         if any(correction.directs for correction in plan.corrections):
             self.inner.follow(self.corrections)
 
-        self.traits = ReplicaTraits(plan, self.inner, self._roles, suits_large_models(self.began))
+        # A late rank keeps its message for the next round, and a rank that loses a peer repeats its round.
+        may_step = world.leave_out is None and not world.continues
+        suits_16_bits = suits_large_models(self.began)
+        self.traits = ReplicaTraits(plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step)
         fits_link = plan.fit_link and self._may_fit_link
         builder = self._build_runners(fits_link)
         self.gradients = builder.gradients
@@ -219,11 +223,28 @@ class Engine(EngineState):
         for lane in lanes_of(self.runners):
             lane.sender = self.traits.sender(lane.sync)
             lane.equal_in_site = equal_in_site(plan, lane.sync)
+        self._connect_variates()
         self.fitter = None
         if fits_link:
             self.fitter = self.fitter_class(builder, self.masked)
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
         self.flat.hand_back()
+
+    def _connect_variates(self) -> None:
+        self.variates = None
+        if self.world.size == 1 or self._device.type == "meta":
+            return
+        obstacle = "" if self._may_fit_link else "shards, pipelines, or ranks that may be left out or lost"
+        variates = self.variates = self.traits.control_variates(obstacle)
+        if variates is None:
+            return
+        variates.on_host = self._offload is True
+        for turn, lane in enumerate(lanes_of(of_parameters(self.runners))):
+            # The devices of a single machine have one message, which is the mean.
+            site_size = lane.sync.topology.site_size or 1
+            if variates.fields_in(lane.lane.fields) and site_size < self.world.size:
+                parts = site_size if lane.equal_in_site else 1
+                lane.variates = LaneVariates(variates, lane.lane, self.world, turn, parts)
 
     def _build_runners(self, fits_link: bool) -> Builder:
         return self.builder_class(
@@ -527,6 +548,8 @@ class Engine(EngineState):
         """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
         self.half.close()
         self.traits.close()
+        if self.variates is not None:
+            self.variates.close()
         if self.fitter is not None:
             self.fitter.close()
         self.inner.close()
@@ -574,6 +597,8 @@ class Engine(EngineState):
             yield from self.fitter.before_rounds(step)
         if self._buffers_first and self.buffer_runner is not None:
             yield from self._average_buffers(self.buffer_runner, step)
+        if self.traits.may_step:
+            yield from self._rounds.own_steps(of_parameters(self.runners), step)
         for runner in self.runners:
             yield from self._rounds.after_update(runner, step)
             if self.corrections:

@@ -90,24 +90,8 @@ class InnerOptimizers:
             )
         self._corrections = corrections
         for optimizer in self.optimizers:
-            self._handles.append(optimizer.register_step_pre_hook(self._before))
+            self._handles.append(before_update(optimizer, self._hide))
             self._handles.append(optimizer.register_step_post_hook(self._after))
-
-    def _before(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Hide the directions when ``step`` begins or, if it has a closure that computes the gradients, after that."""
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is None:
-            self._hide(optimizer)
-            return None
-
-        def closure_and_hide() -> Any:
-            loss = closure()
-            self._hide(optimizer)
-            return loss
-
-        return (args[0], closure_and_hide), {key: value for key, value in kwargs.items() if key != "closure"}
 
     def _hide(self, optimizer: Optimizer) -> None:
         directed = {name for correction in self._corrections for name in correction.directions}
@@ -137,6 +121,29 @@ class InnerOptimizers:
         for handle in self._handles:
             handle.remove()
         self._handles = []
+
+
+def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -> RemovableHandle:
+    """Call a function when ``step`` begins or, if it has a closure that computes the gradients, after that."""
+
+    def hook(
+        optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            function(optimizer)
+            return None
+
+        def closure_and_function() -> Any:
+            loss = closure()
+            function(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], closure_and_function, *args[2:]), kwargs
+        return args, kwargs | {"closure": closure_and_function}
+
+    return optimizer.register_step_pre_hook(hook)
 
 
 def _is_zero(rate: Tensor | float | None) -> bool:

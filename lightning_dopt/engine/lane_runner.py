@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.corrections.base import BoundCorrection
+from lightning_dopt.engine import own_steps
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
@@ -21,6 +22,9 @@ from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.sync.transport import is_plain
+
+if TYPE_CHECKING:
+    from lightning_dopt.engine.variates.ranks import LaneVariates
 
 
 class LaneRunner:
@@ -43,6 +47,11 @@ class LaneRunner:
     """The facts about this replica that the sync needs to shape its changes; the engine sets them."""
     equal_in_site = False
     """Whether the ranks of a site have equal changes, because they average their gradients in every step."""
+    variates: LaneVariates | None = None
+    treated: Tensor | None = None
+    """The part of the unsent change that own outer steps have made; see :func:`~.own_steps.take`."""
+    treated_at = 0
+    """The step of the last own outer step or send."""
 
     def __init__(
         self,
@@ -166,10 +175,24 @@ class LaneRunner:
 
     # ------------------------------------------------------------------ send
 
+    def own_step(self, step: int, leaves: bool) -> None:
+        """Take an outer step with this replica's change alone, if one is due. ``leaves``: whether the lane is sent next."""
+        if self.anchor is None or self.flights or self.overwritten:
+            return
+        if not own_steps.is_due(self.sync, self.sender, step - self.treated_at, leaves):
+            return
+        if self.treated is None:
+            self.treated = own_steps.no_change(self.anchor)
+        live = self.lane.live
+        own_steps.take(self.sync, self.sender, self.lane.fields, self.anchor, live, self.treated, step, live.device)
+        self.treated_at = step
+
     def send(self, step: int, round_: int) -> None:
         """Form the message, encode it, and start the transfer."""
         channel = self.channel
         buffers: list[Tensor] = []
+        self.treated = None
+        self.treated_at = step
         message = self._form_message(buffers)
         if self.sync.shapes_changes:
             with phase("shape"):
@@ -181,6 +204,8 @@ class LaneRunner:
             sent = self._copy_live(buffers)
 
         need_own = self.sync.apply.needs_own
+        if self.variates is not None:
+            need_own |= self.variates.before_send(message, round_)
         for correction in self.corrections:
             self._publish(correction, message, round_)
             if correction.needs_own:
@@ -285,6 +310,8 @@ class LaneRunner:
             flight = self.flights.pop(0)
             result = yield from flight.finish()
             self._correct_result(result, flight)
+            if self.variates is not None:
+                yield from self.variates.received(flight.own, result, self.sync.when.period or 1)
 
         new = result
         if self.anchor is not None:
@@ -467,6 +494,8 @@ class LaneRunner:
         """Wait for everything in flight, without applying it."""
         for flight in self.flights:
             yield from flight.finish()
+        if self.variates is not None:
+            yield from self.variates.wait_pending()
 
     def recover(self) -> None:
         """After a failed round, restore the weights from the anchor if the message has overwritten them."""
@@ -497,6 +526,9 @@ class LaneRunner:
         self.channel.join()
         self.channel.state.reset()
         self.late = None
+        self.treated = None
+        if self.variates is not None:
+            self.variates.clear()
         if self.anchor is not None:
             self.anchor.copy_(self.lane.live)
         if self.outer is not None:
@@ -519,6 +551,10 @@ class LaneRunner:
             state["optimizer"] = self.optimizer.state_dict()
         if self.overwritten:
             state["holds"] = True
+        if self.sender.may_step:
+            state |= {"treated": self.treated, "treated_at": self.treated_at}
+        if self.variates is not None:
+            state["variates"] = self.variates.state_dict()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -531,6 +567,12 @@ class LaneRunner:
         self.flights = [Flight.from_state_dict(f, self.lane.live.device) for f in state["flights"]]
         self.last_step = int(state["last_step"])
         self.overwritten = bool(state.get("holds"))
+        self.treated = None
+        self.treated_at = state.get("treated_at", 0)
+        if self.anchor is not None and state.get("treated") is not None:
+            self.treated = state["treated"].to(self.anchor.device, copy=True)
+        if self.variates is not None and "variates" in state:
+            self.variates.load_state_dict(state["variates"])
         self.late = state.get("late")
         if self.late is not None:
             self.late = self.late.to(self.lane.live.device, copy=True)

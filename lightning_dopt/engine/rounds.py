@@ -9,8 +9,9 @@ from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.drift import Drift
 from lightning_dopt.engine.due import Due
+from lightning_dopt.engine.own_steps import is_due
 from lightning_dopt.engine.side_stream import functions_of
-from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.flat.slots import FlatBuffers
 
 
@@ -39,6 +40,17 @@ class Rounds:
         self.send(runner, step)
         if runner.sync.apply.order == "cta":
             yield from runner.apply(step)
+
+    def own_steps(self, runners: Sequence[SyncRunner], step: int) -> Comm[None]:
+        """If a fragment leaves at this step, let those at rest take the outer steps of their own that are due."""
+        leaving = [runner for runner in runners if self.schedule.due(runner.sync, step)]
+        if not any(is_due(lane.sync, lane.sender, 1, leaves=True) for lane in lanes_of(leaving)):
+            return
+        for runner in runners:
+            yield from runner.apply_due(step)
+            if not (runner.stale or runner.packed):
+                for lane in runner.lanes:
+                    lane.own_step(step, leaves=runner in leaving)
 
     def after_update(self, runner: SyncRunner, step: int) -> Comm[None]:
         """After the optimizer's update: run the round of this step, or apply what is due of earlier ones."""

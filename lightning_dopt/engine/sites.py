@@ -90,7 +90,11 @@ class SiteChannel(Channel):
 
     @override
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
-        if wire.need_own:
+        # The control variates of slow_link belong to a site, and read its message only after the round.
+        needs_own_share = wire.need_own and self.sync.isotropic and not self.sync.apply.needs_own
+        if needs_own_share:
+            wire.own = torch.empty_like(message)
+        elif wire.need_own:
             if self.lossy:
                 raise RefusalError(
                     f"sync '{self.label}': a component needs this rank's message, but sites send shares; use no codec"
@@ -103,9 +107,15 @@ class SiteChannel(Channel):
         # The last share may be shorter, and is padded with zeros.
         share = torch.zeros(length, dtype=message.dtype, device=message.device)
         torch.mul(mine, 1.0 / self.inside.size, out=share[: len(mine)])
-        flight = self.between.launch(share, wire.step, wire.round)
+        flight = self.between.launch(share, wire.step, wire.round, needs_own_share)
         mean = yield from flight.finish()
-        shares = yield self.inside.all_gather(mean, label)
+        if wire.own is not None and flight.own is not None:
+            # One gather for both keeps the number of hops.
+            both = yield self.inside.all_gather(torch.cat([mean, flight.own]), label)
+            shares = both[:, :length].contiguous()
+            wire.own.copy_(both[:, length:].flatten()[: len(message)])
+        else:
+            shares = yield self.inside.all_gather(mean, label)
         # `mean` may be one of these buffers, so they are free only after the gather.
         self.between.buffers.give_back(flight)
         return message.copy_(shares.view(-1)[: len(message)])

@@ -17,8 +17,10 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan
 
 
@@ -56,6 +58,10 @@ class EngineState:
     fitter: LinkFitter | None
     began: int
     """The format of the release in which the run began."""
+    first_edition = False
+    """See :attr:`Sender.first_edition`."""
+    variates: ControlVariates | None
+    """``None`` if this run cannot need any."""
     _begun: bool
     _given: Plan
     """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
@@ -72,10 +78,15 @@ class EngineState:
         raise NotImplementedError
 
     def _load_beginning(self, state: dict[str, Any]) -> None:
-        before = self._half_precision
+        before = self._half_precision, self.first_edition
         self.began = defaults.began_in(state)
-        if self._half_precision != before:
+        self.first_edition = self._has_editions and state.get("first_edition", True)
+        if (self._half_precision, self.first_edition) != before:
             self._replace_plan(self.plan)
+
+    @property
+    def _has_editions(self) -> bool:
+        return any(isinstance(sync.outer, BoundedNesterov) for sync in self.plan)
 
     @property
     def all_runners(self) -> list[SyncRunner]:
@@ -107,6 +118,10 @@ class EngineState:
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
             "late": self._late_state(),
         }
+        if self._has_editions:
+            state["first_edition"] = self.first_edition
+        if self.variates is not None:
+            state["variates"] = self.variates.state_dict()
         if self.zero_rates.names:
             state["zero_rates"] = sorted(self.zero_rates.names)
         if self.masked:
@@ -139,6 +154,8 @@ class EngineState:
             "began": self.began,
             "rounds": {runner.label: runner.rounds for runner in self.all_runners},
         }
+        if self._has_editions:
+            state["first_edition"] = self.first_edition
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
         return state
@@ -197,6 +214,8 @@ class EngineState:
         for correction, tensors in zip(self.corrections, state["corrections"], strict=True):
             for name, tensor in correction.state().items():
                 tensor.copy_(tensors[name])
+        if self.variates is not None and "variates" in state:
+            self.variates.load_state_dict(state["variates"])
         self.world.ledger.load_state_dict(state["ledger"])
         if self.world.clock is not None and state["clock"] is not None:
             self.world.clock.load_state_dict(state["clock"])

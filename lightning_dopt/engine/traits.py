@@ -7,15 +7,18 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
+from lightning_dopt.engine import own_steps
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.spreading import may_spread
+from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.flat.slots import mostly_16_bits
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import codec_of, rotating_codec
+from lightning_dopt.sync.transport import is_plain
 
 
 class ReplicaTraits:
@@ -26,10 +29,18 @@ class ReplicaTraits:
         inner: The optimizers, with the trained parameters.
         roles: See :meth:`Sender.of`.
         suits_16_bits: Whether weights of 16 bits are sent differently. Runs of early releases continue without that.
+        first_edition: See :attr:`Sender.first_edition`.
+        may_step: Whether the runtime can take own outer steps.
     """
 
     def __init__(
-        self, plan: Plan, inner: InnerOptimizers, roles: Mapping[str, Role] | None, suits_16_bits: bool = True
+        self,
+        plan: Plan,
+        inner: InnerOptimizers,
+        roles: Mapping[str, Role] | None,
+        suits_16_bits: bool = True,
+        first_edition: bool = False,
+        may_step: bool = True,
     ) -> None:
         self.plan = plan
         self.inner = inner
@@ -40,7 +51,24 @@ class ReplicaTraits:
         self.plan_may_move = any(_may_move(sync) for sync in plan)
         if self.plan_may_move:
             self.without_rate = inner.without_rate()
-        self._found = Sender.of(inner.parameters, inner.optimizers, roles)._replace(without_rate=self.without_rate)
+        self._of_parameters = [sync for sync in plan if sync.what.slot == "parameters"]
+        # Own steps are taken when another fragment leaves.
+        self.may_step = may_step and own_steps.suit(plan) and len(self._of_parameters) > 1
+        found = Sender.of(inner.parameters, inner.optimizers, roles)
+        self._found = found._replace(
+            without_rate=self.without_rate, first_edition=first_edition, may_step=self.may_step
+        )
+
+    def control_variates(self, obstacle: str = "") -> ControlVariates | None:
+        """Create the control variates of this replica, if it may need any; see :meth:`ControlVariates.of`."""
+        syncs = self._of_parameters
+        if not any(isinstance(sync.outer, BoundedNesterov) for sync in syncs):
+            return None
+        takes_means = all(sync.topology.complete and is_plain(sync.combine) for sync in syncs)
+        if not (takes_means and own_steps.suit(self.plan)):
+            obstacle = "other rounds than those of slow_link"
+        inner = self.inner
+        return ControlVariates.of(self.plan, inner.parameters, inner.optimizers, self.sender(syncs[0]), obstacle)
 
     def watch_masks(self, parameters: Mapping[str, Tensor], world_size: int) -> MaskedGradients:
         """Look for masks in the gradients of these tensors until :meth:`close`. Call it before :meth:`sender`."""

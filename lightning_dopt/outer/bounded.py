@@ -12,6 +12,11 @@ Embedding tables take a simpler step, without momentum::
 
     shared  -= table_gain * mean(changes)
 
+A long round would leave most steps without this treatment. Each replica then also takes outer steps of its own, about four
+in a round, and its message is not orthogonalized again::
+
+    own weights = earlier own weights - own_gain * orthogonalized(earlier own weights - own weights)
+
 All that depends on a replica's optimizer, on norms or on matrix products happens before the message leaves.
 The shared model therefore stays equal on different hardware.
 """
@@ -22,7 +27,7 @@ import math
 import warnings
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import get_args
+from typing import Literal, get_args
 
 import torch
 from torch import Tensor
@@ -30,6 +35,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer.inner import Inner
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.optimizers import Nesterov
@@ -64,6 +70,11 @@ class BoundedNesterov(Nesterov):
         inner: The kind of the inner optimizer: ``"sgd"``, ``"adam"`` or ``"muon"``. ``None`` takes it from the optimizer.
         roles: Overrides the roles that parameters have by their modules. Maps patterns of names, such as ``"*.items"``, to
             ``"table"``, ``"head"``, ``"kernel"`` or ``"other"``. The last pattern that matches counts.
+        adapter_gain: Replaces ``first_gain`` for the matrices of LoRA, which have ``lora_`` in their names.
+        own_gain: With Adam, the gain of a replica's own outer steps; ``None`` takes none. They need 2 bytes for each weight.
+        own_from: The shortest round, in steps, that has own outer steps.
+        control_variates: Whether each replica corrects its gradients for the difference between its data and those of the
+            others, with 4 bytes for each weight. ``"auto"`` begins with that once the messages show such a difference.
 
     Raises:
         ValueError: an option out of range.
@@ -85,6 +96,10 @@ class BoundedNesterov(Nesterov):
     most_replicas: int = 8
     inner: Inner | None = None
     roles: dict[str, Role] | None = None
+    adapter_gain: float = 2.8
+    own_gain: float | None = 2.0
+    own_from: int = 16
+    control_variates: bool | Literal["auto"] = "auto"
 
     # ------------------------------------------------------------------ on each replica
 
@@ -92,13 +107,14 @@ class BoundedNesterov(Nesterov):
     def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
         """Turn changes into a message; see :meth:`Outer.shape`."""
         progress = self._progress(_rounds(message.optimizer) + 1)
-        if message.isotropic and sender.inner != "muon":
+        has_own_steps = self.takes_own_steps(sender, message.steps)
+        if message.isotropic and sender.inner != "muon" and not has_own_steps:
             self._orthogonalize(changes, sender, share=_between(self.first_share, 1.0, progress))
 
         momentum = self.momentum * progress
-        first_gain = self.first_gain if sender.inner == "adam" else 1.0
-        full_gain = _between(first_gain, self._learning_rate(sender.inner, message), progress) / (1.0 - momentum)
-        head_gain = min(full_gain, _between(first_gain, self.head_gain, progress))
+        lr = self._learning_rate(sender.inner, message)
+        # Each own step has kept within the bound, and such steps add up like noise.
+        room = math.sqrt(message.steps / self.round_steps) if has_own_steps else 1.0
         # The steps of SGD are linear in the gradients, so their mean needs no correction.
         table_gain = 1.0 if sender.inner == "sgd" else self.table_gain
 
@@ -111,10 +127,36 @@ class BoundedNesterov(Nesterov):
             role = sender.role(name)
             if role == "table":
                 change.mul_(table_gain * table_scale)
-            elif role == "head":
-                change.mul_(self._bounded(head_gain, change, role) * scale)
-            else:
-                change.mul_(self._bounded(full_gain, change, role) * scale)
+                continue
+            first_gain = self._first_gain(name, sender, message)
+            gain = _between(first_gain, lr, progress) / (1.0 - momentum)
+            if role == "head":
+                gain = min(gain, _between(first_gain, self.head_gain, progress))
+            change.mul_(self._bounded(gain, change, role, room) * scale)
+
+    def takes_own_steps(self, sender: Sender, steps: int) -> bool:
+        """Return whether a replica takes outer steps of its own in rounds of this length."""
+        can = sender.may_step and sender.inner == "adam" and not sender.first_edition
+        return can and self.own_gain is not None and steps >= self.own_from
+
+    def own_step(self, name: str, change: Tensor, sender: Sender, step: int) -> None:
+        """Turn the change of a tensor since its last own step into the next one, in place. ``step`` is that of the run."""
+        role = sender.role(name)
+        if role == "table" or self.own_gain is None:
+            return
+        progress = self._progress(step // self.round_steps)
+        self._orthogonalize({name: change}, sender, share=_between(self.first_share, 1.0, progress))
+        change.mul_(self._bounded(self.own_gain, change, role))
+
+    def _first_gain(self, name: str, sender: Sender, message: Message) -> float:
+        """Return the gain of a tensor at the beginning of the ramp."""
+        if sender.inner != "adam":
+            return 1.0
+        if self.takes_own_steps(sender, message.steps):
+            return self.sign_factor if message.signs else 1.0
+        if "lora_" in name and not sender.first_edition:
+            return self.adapter_gain
+        return self.first_gain
 
     def _orthogonalize(self, changes: Mapping[str, Tensor], sender: Sender, share: float) -> None:
         """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""
@@ -142,7 +184,7 @@ class BoundedNesterov(Nesterov):
             return lr * self.sign_factor
         return lr
 
-    def _bounded(self, gain: float, change: Tensor, role: Role) -> Tensor | float:
+    def _bounded(self, gain: float, change: Tensor, role: Role, room: float = 1.0) -> Tensor | float:
         """Lower a gain until the amplified change is within the bound, but not below plain averaging.
 
         A change that rewrites much of a layer in one round says little about the loss beyond its end.
@@ -150,7 +192,7 @@ class BoundedNesterov(Nesterov):
         if self.bound is None or gain <= 1.0 or change.numel() == 0:
             return gain
         row_norm = torch.linalg.vector_norm(change) / math.sqrt(_rows(change, role))
-        return (self.bound / row_norm).clamp(1.0, gain)  # a tensor, so that the host does not wait for a GPU
+        return (room * self.bound / row_norm).clamp(1.0, gain)  # a tensor, so that the host does not wait for a GPU
 
     # ------------------------------------------------------------------ the same on all replicas
 
@@ -197,6 +239,12 @@ class BoundedNesterov(Nesterov):
         check_int(owner, "most_replicas", self.most_replicas, 2)
         if self.bound is not None:
             check_float(owner, "bound", self.bound, 0.0, open_low=True)
+        check_float(owner, "adapter_gain", self.adapter_gain, 0.0, open_low=True)
+        check_int(owner, "own_from", self.own_from, 1)
+        if self.own_gain is not None:
+            check_float(owner, "own_gain", self.own_gain, 0.0, open_low=True)
+        if self.control_variates not in (True, False, "auto"):
+            raise RefusalError(f"{owner}(control_variates={self.control_variates!r}): must be True, False or 'auto'")
         if self.inner is not None:
             check_choice(owner, "inner", self.inner, get_args(Inner))
         for role in (self.roles or {}).values():

@@ -34,11 +34,11 @@ def inner_kind(optimizers: Sequence[Optimizer]) -> Inner:
 def _kinds(optimizer: Optimizer) -> Iterator[Inner]:
     """Yield the kind of each parameter group."""
     words = {word.lower() for cls in type(optimizer).__mro__ for word in _WORD.findall(cls.__name__)}
-    wrapped = _wrapped(optimizer)
+    held = wrapped(optimizer)
     if words & _MUON_CLASSES:
         yield "muon"
-    elif wrapped:
-        for inner in wrapped:
+    elif held:
+        for inner in held:
             yield from _kinds(inner)
     else:
         for group in optimizer.param_groups:
@@ -51,7 +51,7 @@ def _kinds(optimizer: Optimizer) -> Iterator[Inner]:
                 yield "sgd"
 
 
-def _wrapped(optimizer: Optimizer) -> list[Optimizer]:
+def wrapped(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that a wrapper holds, such as ``Combined``, Lookahead or that of accelerate."""
     held: list[object] = []
     for value in vars(optimizer).values():

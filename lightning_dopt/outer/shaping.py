@@ -30,6 +30,10 @@ class Sender(NamedTuple):
     """Names of parameters with masked gradients. Orthogonalizing would move their masked elements."""
     without_rate: Collection[str] = ()
     """Names of parameters with a learning rate of zero."""
+    first_edition: bool = False
+    """Whether the run began when ``BoundedNesterov`` had no own steps, control variates or gain for adapters."""
+    may_step: bool = False
+    """Whether its runtime lets it take outer steps of its own between two messages."""
 
     @classmethod
     def of(

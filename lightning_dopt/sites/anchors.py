@@ -6,7 +6,7 @@ import copy
 import math
 import shutil
 import tempfile
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -113,7 +113,14 @@ class Anchor:
         """Return whether all that would be sent is finite."""
         return all(math.isfinite(float(self.signal(piece, live, written).sum())) for piece in self.fragment.pieces)
 
-    def encode(self, live: Tensor, offer: Offer, due: Round, site: int) -> tuple[dict[int, Tensor], float]:
+    def encode(
+        self,
+        live: Tensor,
+        offer: Offer,
+        due: Round,
+        site: int,
+        on_decoded: Callable[[StoredPiece, Tensor], None] | None = None,
+    ) -> tuple[dict[int, Tensor], float]:
         """Return the messages of an offer by piece, and the squared norm of what they decode to. Updates error feedback."""
         messages = {}
         square = 0.0
@@ -133,6 +140,8 @@ class Anchor:
                 # Error feedback and the norm need the values that the other sites will decode.
                 decoded = piece.zeros()
                 piece.decode_add(messages[piece.number], offer.step, decoded, 1.0)
+                if on_decoded is not None:
+                    on_decoded(piece, decoded)
                 if memory is not None:
                     memory.sent(decoded, state)
                 square += _square(piece, decoded)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import copy
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
+from lightning_dopt.engine import own_steps
 from lightning_dopt.sync.apply import Replace
 
 from .anchors import Anchor
 from .fragments import FlatFragment
+from .layout import Round
 
 
 class SiteWeights(Protocol):
@@ -35,6 +39,10 @@ class FragmentWork:
     steps: int = 0
     written: bool = False
     """Whether the user's code has overwritten the weights."""
+    treated: Tensor | None = None
+    """The part of the change that own outer steps have made; see :func:`lightning_dopt.engine.own_steps.take`."""
+    treated_steps: int = 0
+    """The steps that it covers."""
 
 
 class Live:
@@ -70,6 +78,29 @@ class Live:
             work.samples += taken.samples
             work.steps += taken.steps
             work.written |= taken.written
+        # Only the first fragment's is known. A change of the others is treated a second time, within the rule's bound.
+        if taken.treated is not None:
+            self.work[fragments[0]].treated = taken.treated
+            self.work[fragments[0]].treated_steps = taken.treated_steps
+
+    async def own_steps(self, anchors: Iterable[Anchor], due: Round) -> None:
+        """Before a round is sent, let fragments that are at rest take the outer steps of their own that are due."""
+        for anchor in anchors:
+            fragment = anchor.fragment
+            work = self.work[fragment]
+            sync = fragment.sync_in(due.period, signs=False)
+            steps = work.steps - work.treated_steps
+            if work.written or not own_steps.is_due(sync, fragment.sender, steps, leaves=fragment in due.fragments):
+                continue
+            if work.treated is None:
+                work.treated = own_steps.no_change(anchor.values)
+            values = await self.read(fragment)
+            vectors = (anchor.values, values, work.treated)
+            await asyncio.to_thread(
+                own_steps.take, sync, fragment.sender, fragment.fields, *vectors, due.step, fragment.device
+            )
+            work.treated_steps = work.steps
+            await self.write(fragment, values)
 
     async def read(self, fragment: FlatFragment) -> Tensor:
         """Return a copy of the values of a fragment."""
@@ -137,12 +168,16 @@ class Live:
         residuals = dict(anchor.residuals)
         if copies:
             residuals = {name: tensor.clone() for name, tensor in residuals.items()}
+            work = copy.deepcopy(work)
         return {"live": live or None, "residuals": residuals, **vars(work)}
 
     async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
         """Continue a fragment from the result of :meth:`state_of`."""
         fragment = anchor.fragment
         self.work[fragment] = FragmentWork(saved["samples"], saved["steps"], saved.get("written", False))
+        if saved.get("treated") is not None:
+            self.work[fragment].treated = saved["treated"].to("cpu", copy=True)
+            self.work[fragment].treated_steps = saved["treated_steps"]
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])
         await self.weights.write(saved["live"] or fragment.tensors(anchor.values))

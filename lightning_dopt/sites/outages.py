@@ -72,6 +72,7 @@ class Outages:
         alone.usual = self.history.head.usual
         self.pace.stop_watching()
         self.pace.is_alone = True
+        self.rounds.clear_variates()
         reunion = Reunion(alone, self.rounds.sender, self.counter)
         self._reunion = self.pace.tasks.spawn(reunion.run(unfinished))
 
@@ -107,6 +108,8 @@ class Outages:
                 await self._take_round(alone)
 
     async def _take_round(self, alone: Alone) -> None:
+        if self.counter.step >= alone.round.step:
+            await self.live.own_steps(list(alone.anchors.values()), alone.round)
         work = self.live.take_work(alone.round.fragments)
         if (work.samples or work.written) and not await self._step_if_sound(alone, work):
             await self.live.reset(alone.anchors)

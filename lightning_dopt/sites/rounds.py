@@ -125,6 +125,7 @@ class StoreRounds:
             self.pending.append(PendingRound(fragments, FragmentWork(), None, outcome))
             return
 
+        await self._own_steps(due)
         work = self._take_work(due)
         offer = self._offer(due, work, fingerprint(self.history.anchors[fragment] for fragment in fragments))
         # These are copies, since training continues while they are encoded.
@@ -134,7 +135,17 @@ class StoreRounds:
         if not self.ended:
             await self.freezing.follow_run()
             offer = replace(offer, adds=self.freezing.can_add(may_wait=not self.pending))
+        if self.sender.variates is not None:
+            offer = self.sender.variates.before_send(offer, fragments)
         self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values), offer.still))
+
+    async def _own_steps(self, due: Round) -> None:
+        # The last change of a run is averaged as it is.
+        if self.ended and self.counter.step < due.step:
+            return
+        in_flight = {fragment for pending in self.pending for fragment in pending.fragments}
+        anchors = self.history.anchors
+        await self.live.own_steps([anchors[fragment] for fragment in anchors if fragment not in in_flight], due)
 
     def _take_work(self, due: Round) -> FragmentWork:
         work = self.live.take_work(due.fragments)
@@ -206,6 +217,8 @@ class StoreRounds:
         self._note_result(own)
         if pending.sent is not None:
             self.freezing.compare(pending.still, record, pending.fragments)
+            if self.sender.variates is not None and outcome.result is not None:
+                await asyncio.to_thread(self.sender.variates.received, outcome.result, self.member.site)
 
         # This comes before the outer step, since it may copy the old anchors.
         sent = self._values_at_send(pending)
@@ -239,12 +252,18 @@ class StoreRounds:
         self.pace.watch(late=was_late)
         self._announce_rung()
 
+    def clear_variates(self) -> None:
+        """Forget the control variates, if this site has any."""
+        if self.sender.variates is not None:
+            self.sender.variates.clear()
+
     async def _reset(self) -> None:
         """Continue from the anchors in all fragments: bad weights have spread, and would spoil a restored one again."""
         if self.standing.is_outsized:
             await self.live.reset(self.history.anchors)
         else:
             await self.live.restart(self.history.anchors)
+        self.clear_variates()
         self.standing.reset(self.member.options.name, self.counter.step)
 
     def _anchors_before_merge(self, pending: PendingRound, record: Record) -> dict[FlatFragment, Tensor]:

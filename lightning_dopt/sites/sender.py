@@ -24,6 +24,7 @@ from .member import Messages
 from .pace import Pace
 from .results import Result
 from .standing import Standing
+from .variates import SiteVariates, report_key
 
 REWRITES = 2
 """Times that a site uploads a piece again which the store has cut or dropped."""
@@ -67,6 +68,7 @@ class OfferSender:
         """Bytes of the messages that this site has encoded."""
         self.on_send: list[Callable[[Collection[FlatFragment]], OnEncoded | None]] = []
         """Hooks that get the fragments of each send while training still waits. They may ask for the messages."""
+        self.variates: SiteVariates | None = None
         self._upload: asyncio.Future[None] | None = None
 
     async def round_after(
@@ -144,10 +146,13 @@ class OfferSender:
                 self._start_upload(offer, pieces, messages)
             return Outcome(record, await self.history.result(record, messages, parent))
 
-        uploaded = self._start_upload(offer, pieces, messages)
+        report = None
+        if pieces and offer.reports and self.variates is not None:
+            report = await asyncio.to_thread(self.variates.report, due.fragments)
+        uploaded = self._start_upload(offer, pieces, messages, report)
         closer = Closer(self.member, parent, offer, messages, self._timing(is_early), self.pace.heartbeats)
         record = await closer.record(uploaded)
-        result = await self.history.result(record, messages, parent)
+        result = await self._result(record, messages, parent, due)
 
         # Written weights and the model of a returning site are larger than the messages of later rounds will be.
         is_typical = offer.site in record.on_time and record.merged is None and not offer.written
@@ -156,6 +161,14 @@ class OfferSender:
             on_link = self.member.link.seconds - link_seconds_before
             self.pace.travelled(seconds, on_link, nbytes, bits=1 if offer.signs else 4)
         return Outcome(record, result)
+
+    async def _result(self, record: Record, messages: Messages, parent: Record, due: Round) -> Result | None:
+        """Download the result of a round, and beside it the reports for the control variates."""
+        if self.variates is None or not any(offer.reports for offer in record.counted):
+            return await self.history.result(record, messages, parent)
+        reports = self.variates.read_reports(record, due.fragments)
+        result, _ = await asyncio.gather(self.history.result(record, messages, parent), reports)
+        return result
 
     def _timing(self, is_early: bool) -> Timing:
         timing = self.pace.timing()
@@ -189,7 +202,8 @@ class OfferSender:
             anchor = self.history.anchors[fragment]
             if not anchor.is_finite(flat, offer.written):
                 return replace(offer, problem=log.NOT_FINITE), {}
-            pieces, square = anchor.encode(flat, offer, due, self.member.number)
+            on_decoded = None if self.variates is None else self.variates.listener(fragment)
+            pieces, square = anchor.encode(flat, offer, due, self.member.number, on_decoded)
             messages |= pieces
             total += square
             if self.member.format >= 3 and not offer.written:
@@ -200,10 +214,12 @@ class OfferSender:
             offer = anchors.with_sizes(replace(offer, rate=self.member.rate), self.history.anchors, live)
         return replace(offer, norm=math.sqrt(total), unmoved=" ".join(ranges)), messages
 
-    def _start_upload(self, offer: Offer, pieces: dict[int, Tensor], messages: Messages) -> asyncio.Future[None]:
+    def _start_upload(
+        self, offer: Offer, pieces: dict[int, Tensor], messages: Messages, report: bytes | None = None
+    ) -> asyncio.Future[None]:
         # The upload gets a dictionary of its own, since the result removes each piece that it has combined.
         upload = _OfferUpload(self.pace, offer, dict(pieces), messages)
-        uploaded = self.pace.tasks.spawn(upload.run())
+        uploaded = self.pace.tasks.spawn(upload.run(report))
         if pieces:
             self._upload = uploaded
         return uploaded
@@ -225,11 +241,15 @@ class _OfferUpload:
         self._nbytes = sum(map(len, pieces.values()))
         self._count_bytes = self.client.progress(f"uploading its change for step {offer.step}", self._nbytes)
 
-    async def run(self) -> None:
+    async def run(self, report: bytes | None) -> None:
         pace = self.pace
         began = now()
         # The pieces come first, since the offer says that they exist.
-        await each(self._write_piece, self._numbers, min(snapshots.UPLOADS, len(self.pieces)))
+        pieces = each(self._write_piece, self._numbers, min(snapshots.UPLOADS, len(self.pieces)))
+        if report is None:
+            await pieces
+        else:
+            await asyncio.gather(pieces, self.client.write(report_key(self.offer), report))
         if self.pieces:
             seconds = max(now() - began, 1e-6)
             pace.upload_rate = self._nbytes / seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -35,6 +36,7 @@ from .standing import Company, Standing
 from .steps import StepCounter
 from .tasks import Tasks
 from .untrained import Untrained, UntrainedTensors
+from .variates import SiteVariates
 
 
 class Site:
@@ -73,6 +75,8 @@ class Site:
     """The tensors without anchors, which a loop sets before :meth:`join`."""
     untrained: Untrained | None = None
     """Shares those. Runs of earlier releases do not."""
+    variates: SiteVariates | None = None
+    """The control variates, which a loop sets before :meth:`join`."""
     agrees_on_result = False
     """Whether the loop shares the weights that hooks write after the last round."""
     _origin: Saved | None = None
@@ -271,6 +275,9 @@ class Site:
                 self.counter.step = alone.step
                 return alone
         await starting.continue_in_run(self.history, self._live, resumed.step, resumed.own)
+        own = resumed.own or {}
+        if self.variates is not None and "variates" in own and own["head"] == self.head.digest:
+            self.variates.load_state_dict(own["variates"])
         self.counter.step = resumed.step
         self.counter.jump_to(self.head.reached)
         return None
@@ -279,6 +286,7 @@ class Site:
         heartbeats = self.history.heartbeats
         self.pace = pace = Pace(self.history, heartbeats, self._tasks, lambda: self.step)
         self.rounds = StoreRounds(self.counter, self._live, pace, self.standing)
+        self.rounds.sender.variates = self.variates
         self._outages = Outages(self.rounds)
         self._beating = self._tasks.spawn(heartbeats.beat(pace.step, pace.beat, pace.heartbeats_wanted))
         has_rounds = self.head.step > self.member.start
@@ -359,7 +367,11 @@ class Site:
             fragments = [await self._live.state_of(anchor, copies, copies_live) for anchor in held]
             return {"head": "", "step": self.step, "fragments": fragments, "apart": asdict(alone.apart)}
         fragments = [await self._live.state_of(anchor, copies, copies_live) for anchor in self.history.anchors.values()]
-        return {"head": self.head.digest, "step": self.step, "fragments": fragments}
+        state = {"head": self.head.digest, "step": self.step, "fragments": fragments}
+        if self.variates is not None:
+            variates = self.variates.state_dict()
+            state["variates"] = copy.deepcopy(variates) if copies else variates
+        return state
 
     async def _save_copy(self, reads_module: bool = True) -> None:
         """Update the copy of the model on this machine's disk, if it keeps one."""

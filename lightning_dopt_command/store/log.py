@@ -162,6 +162,10 @@ class Offer:
     """Whether the site rules out signs: it has masked gradients, or sparse changes."""
     unmoved: str = ""
     """The ranges of the pieces that count as zero, from format 3 on; see :mod:`.unmoved`."""
+    variates: int | None = None
+    """The step of the last update of the site's control variates for these tensors; ``None`` if it takes none."""
+    reports: bool = False
+    """Whether the site has uploaded the sizes of its gradients, for the control variates."""
     latency: float = 0.0
     """Seconds of the site's last round that fewer bits would not shorten; 0 before its first."""
     transfer: float = 0.0
@@ -255,6 +259,8 @@ class Offer:
             and all(type(flag) is bool for flag in flags)
             and type(self.parent) is str
             and type(self.unmoved) is str
+            and type(self.reports) is bool
+            and (self.variates is None or type(self.variates) is int)
             and (self.progress is None or self.progress.is_valid())
         )
 

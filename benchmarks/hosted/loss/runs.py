@@ -15,12 +15,14 @@ import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
 from benchmarks.second_machine.runs import CLIP, model_of
 from lightning_dopt.engine.forecast.closed_form import settled
+from lightning_dopt.engine.inner import InnerOptimizers
+from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.outer import roles_of
-from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
+from lightning_dopt.sites.variates import SiteVariates
 from lightning_dopt.sync.ladder import Rung
 from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Tensors
@@ -103,9 +105,12 @@ class _Training:
 
     async def train(self, entry: joining.Entry) -> None:
         layout = Layout(self.plan, {name: p.shape for name, p in self.weights.items()})
+        traits = ReplicaTraits(self.plan, InnerOptimizers([self.optimizer], self.weights), roles_of(self.model))
         for fragment in layout.fragments:
-            fragment.sender = Sender.of(self.weights, [self.optimizer], roles_of(self.model))
+            fragment.sender = traits.sender(fragment.sync)
         site = Site(entry, layout, Tensors({name: p.data for name, p in self.weights.items()}), self.job.steps)
+        if (variates := traits.control_variates()) is not None:
+            site.variates = SiteVariates(variates, site.client)
         await site.join()
         clock = asyncio.get_running_loop().time
         began = clock()

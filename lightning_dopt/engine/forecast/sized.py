@@ -43,6 +43,10 @@ class SizedLane(LaneRunner):
         self.world = cast(AllRanks, channel.world)
         self._loads: dict[Channel, tuple[list[Tensor], Tensor]] = {}
 
+    @override
+    def own_step(self, step: int, leaves: bool) -> None:
+        """Do nothing, since it sends nothing."""
+
     def _load(self, round_: int) -> tuple[list[Tensor], Tensor]:
         """The tensors to sum in this round, and the message for other transports."""
         channel = self.channel.at(round_)

@@ -96,6 +96,7 @@ class LoopDriver:
         self.engine: Engine = self._make(self.index)
         self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
         self.padding = PaddingRows(self.module, self.engine)
+        self._has_told_of_variates = False
         self._has_communicated = False
         self.copies = CopiesOfWeights(inner)
         self.writes: WrittenWeights = WrittenWeights(self.engine, self.index, self._on_write, self._watches)
@@ -237,6 +238,10 @@ class LoopDriver:
         if notice is not None:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
+        variates = engine.variates
+        if variates is not None and variates.is_on and not (variates.is_forced or self._has_told_of_variates):
+            self._has_told_of_variates = True
+            rank_zero_info(f"slow_link, step {engine.step}: {variates.notice}")
         if engine.fitter is not None and engine.fitter.unreported_rung is not None:
             rung = engine.fitter.unreported_rung
             engine.fitter.unreported_rung = None

@@ -344,7 +344,9 @@ class PlannedStrategy(ReplicaStrategy):
         self._connect()
         engine = self.engine
         assert engine is not None
-        engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, "began": old.began})
+        engine.load_schedules(
+            {"step": old.step, "ends": {}, "rounds": {}, "began": old.began, "first_edition": old.first_edition}
+        )
         self._fit_signals_to_plan()
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, self._trainer.callbacks)

@@ -60,6 +60,15 @@ class Leader:
         outside.count_broadcast(values.nbytes, 0, self._group)
         return list(values.tolist())
 
+    def share(self, tensor: Tensor) -> None:
+        """Give a tensor the values that it has on rank 0. Collective."""
+        if self._group is None:
+            return
+        values = tensor.cpu()
+        dist.broadcast(values, 0, self._group)
+        outside.count_broadcast(values.nbytes, 0, self._group)
+        tensor.copy_(values)
+
     def total(self, *numbers: float) -> list[float]:
         """Return the sums of numbers over the ranks. Collective."""
         if self._group is None:

@@ -18,6 +18,7 @@ from lightning_dopt._earlier import defaults
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.sites import joining
@@ -25,6 +26,7 @@ from lightning_dopt.sites.joining import RunEntry
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
+from lightning_dopt.sites.variates import SiteVariates
 from lightning_dopt.strategies.base.losses import validation_accuracy, validation_loss
 from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
@@ -41,6 +43,7 @@ from lightning_dopt.strategies.sites.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 from lightning_dopt.strategies.sites.traits import attach_traits
 from lightning_dopt.strategies.sites.validation import ValidationChoice
+from lightning_dopt.strategies.sites.variates import changed_variates, share_variates, variates_of
 from lightning_dopt.strategies.sites.whole_model import WholeModel, site_tensors, toggled
 from lightning_dopt.strategies.sites.writes import SiteWrites
 from lightning_dopt_command import readings
@@ -66,6 +69,8 @@ class _SyncState(TypedDict):
     """Whether the sync has replaced weights that were not finite or far off."""
     added: list[str]
     """See :attr:`Site.added`."""
+    variates: dict[str, bool]
+    """See :func:`changed_variates`."""
     log: dict[str, float]
     calendar: dict[str, Any] | None
 
@@ -95,6 +100,7 @@ class SiteRounds:
     """``None`` in runs of earlier releases, which share only the weights that are trained from the start."""
     writes: SiteWrites
     traits: ReplicaTraits | None = None
+    variates: ControlVariates | None = None
     validation_number: int | None = None
     """Names the present validation alike on all machines, and grows; ``None`` if only this machine validates now."""
     has_calendar = False
@@ -193,7 +199,11 @@ class SiteRounds:
         present = tensors.present()
         trained = {name: present[name] for name in tensors.parameters}
         self.writes = SiteWrites(trained.values())
-        self.traits = attach_traits(layout, loop, trained)
+        (self._run_format,) = leader.tell(0 if self.entry is None else self.entry.format)
+        self.traits = attach_traits(layout, loop, trained, first_edition=self._run_format < 3)
+        self.variates = variates_of(self.traits)
+        if self.variates is not None and leader.leads:
+            self.site.variates = SiteVariates(self.variates, self.site.client)
 
         self._share_whole_model(saved or {})
 
@@ -216,8 +226,7 @@ class SiteRounds:
         self._start_reporter()
 
     def _share_whole_model(self, saved: Mapping[str, Any]) -> None:
-        (run_format,) = self.leader.tell(0 if self.entry is None else self.entry.format)
-        if run_format < 3:
+        if self._run_format < 3:
             return
         self.whole = WholeModel(self.loop, self.leader, self._run, self._frozen, saved)
         if self.leader.leads:
@@ -232,7 +241,7 @@ class SiteRounds:
         self.writes.watch(trained.values())
         if self.traits is not None and self.leader.leads:
             self.traits.close()
-            self.traits = attach_traits(self.site.layout, self.loop, trained)
+            self.traits = attach_traits(self.site.layout, self.loop, trained, first_edition=self._run_format < 3)
 
     def _start_reporter(self) -> None:
         if self.leader.background is None or self.site.ended:
@@ -247,6 +256,8 @@ class SiteRounds:
     def follow_optimizers(self) -> None:
         """Take the loop's present optimizers."""
         self._copies = CopiesOfWeights(self.loop.optimizers)
+        if self.variates is not None:
+            self.variates.follow(self.loop.optimizers)
         if self.whole is not None:
             self.whole.unfrozen.watch(self.loop.optimizers)
 
@@ -407,6 +418,7 @@ class SiteRounds:
             ended=site.ended,
             spoiled=site.standing.spoiled,
             added=site.added,
+            variates=changed_variates(site),
             log=metrics_of(site),
             calendar=None if calendar is None else calendar.plain(),
         )
@@ -421,6 +433,8 @@ class SiteRounds:
         self._next_sync = state["next"]
         self.numbers = state["log"]
         self._follow_added(state["added"])
+        if self.variates is not None:
+            share_variates(self.variates, state["variates"], self.leader)
         self._validation.synced(state["model"])
         self._counted_step = self.loop.step
         # The wait for a round must not count as time of the next step, or the site would take itself for slow.
@@ -539,6 +553,8 @@ class SiteRounds:
             self.tensors.hide(agree=False)
         if self.traits is not None:
             self.traits.close()
+        if self.variates is not None:
+            self.variates.close()
         if self.whole is not None:
             self.whole.unfrozen.close()
         was_interrupted = self.active

@@ -14,9 +14,10 @@ from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.sites.tensors import is_sharded
 
 
-def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor]) -> ReplicaTraits:
+def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], first_edition: bool) -> ReplicaTraits:
     """Give a layout the traits of the trained parameters, and return them. They need a call after each step."""
-    traits = ReplicaTraits(layout.plan, InnerOptimizers(loop.optimizers, parameters), roles_of(loop.module))
+    inner = InnerOptimizers(loop.optimizers, parameters)
+    traits = ReplicaTraits(layout.plan, inner, roles_of(loop.module), first_edition=first_edition)
     if any(sync.isotropic for sync in layout.plan) and not any(map(is_sharded, parameters.values())):
         traits.watch_masks(parameters, 1)
     layout.sparse_changes = traits.has_sparse_changes

@@ -1,0 +1,100 @@
+"""Control variates on fixed ranks. What ranks must agree on travels beside a message, so that none waits for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor
+
+from lightning_dopt.comm.world import Comm, Pending, World
+from lightning_dopt.engine.variates.evidence import THRESHOLD, places_in
+from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report
+from lightning_dopt.flat.slots import Lane
+
+LABEL = "control variates"
+"""Name of the evidence and the reports in the ledger."""
+
+
+class LaneVariates:
+    """Follows the messages of a lane, which has at most one in flight.
+
+    Args:
+        variates: Those of the replica.
+        lane: The layout of the messages.
+        world: The ranks.
+        turn: The lanes share the evidence in turns; this is the lane's place among them.
+        parts: The ranks of a replica, if each sends a part of the tensors times their number.
+    """
+
+    def __init__(self, variates: ControlVariates, lane: Lane, world: World, turn: int, parts: int) -> None:
+        self.variates = variates
+        self.world = world
+        self.turn = turn
+        self.parts = parts
+        self.fields = variates.fields_in(lane.fields)
+        self._device = lane.live.device
+        self._places = places_in(self.fields).to(self._device)
+        self._sample: Tensor | None = None
+        """The sample of the message in flight, if it left before the variates were switched on."""
+        self._shared: Pending | Tensor | None = None
+        """The largest evidence or the sum of the reports that have left with that message."""
+        self._common: Tensor | None = None
+        self._updates = 0
+
+    def before_send(self, message: Tensor, round_: int) -> bool:
+        """Look at a message, and return whether :meth:`received` needs it as the other ranks decode it."""
+        variates = self.variates
+        if variates.is_forced:
+            variates.switch_on()
+        is_turn = round_ % REPORT_EVERY == self.turn % REPORT_EVERY
+        self._sample = self._shared = None
+        if not variates.is_on:
+            self._sample = message[self._places]
+            if is_turn and round_ >= REPORT_EVERY:
+                cosine = message.new_zeros(1).float() + variates.evidence.cosine
+                self._shared = self.world.all_reduce_max(cosine, LABEL)
+            return False
+        # The first report may have seen no gradient.
+        if is_turn or self._updates < 2:
+            own = report(self.fields, variates.summaries(self.fields), message)
+            own[-len(self.fields) :] /= self.parts
+            self._shared = self.world.all_reduce(own, LABEL, overhead=True)
+        return True
+
+    def received(self, own: Tensor | None, mean: Tensor, steps: int) -> Comm[None]:
+        """Follow the result of a round of so many steps."""
+        yield from self.wait_pending()
+        variates = self.variates
+        shared = self._shared
+        if own is not None:
+            if isinstance(shared, Tensor):
+                self._common = shared.float() / self.world.size
+            assert self._common is not None
+            variates.update(self.fields, own, mean, self._common)
+            self._updates += 1
+        elif self._sample is not None and not variates.is_on:
+            variates.evidence.add(self.fields[0].name, self._sample, mean[self._places], steps)
+            if isinstance(shared, Tensor) and float(shared) > THRESHOLD:
+                variates.switch_on()
+        self._sample = self._shared = None
+
+    def wait_pending(self) -> Comm[None]:
+        """Wait for what has left with the last message, without acting on it."""
+        if isinstance(self._shared, Pending):
+            self._shared = yield self._shared
+
+    def clear(self) -> None:
+        """Forget the variates, as all ranks do at this step."""
+        self.variates.clear(field.name for field in self.fields)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state (call :meth:`wait_pending` first)."""
+        shared = self._shared if isinstance(self._shared, Tensor) else None
+        return {"sample": self._sample, "shared": shared, "common": self._common, "updates": self._updates}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from saved state."""
+        self._sample = None if state["sample"] is None else state["sample"].to(self._device)
+        self._shared = state["shared"]
+        self._common = state["common"]
+        self._updates = state["updates"]

@@ -1,0 +1,257 @@
+"""The control variates of one replica: how they follow the messages, and how they enter the optimizer's step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from lightning_dopt.engine.inner import before_update
+from lightning_dopt.engine.placement import device_memory, fits
+from lightning_dopt.engine.variates import scales
+from lightning_dopt.engine.variates.evidence import SAMPLE, Evidence
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat.slots import Field
+from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.outer.inner import wrapped
+from lightning_dopt.outer.shaping import Sender
+from lightning_dopt.plan import Plan
+from lightning_dopt_command.units import as_bytes
+
+RATE = 0.08
+"""The step of a variate in a round, in units of the gradient's size."""
+LEAK = 0.002
+"""The share of a variate that is forgotten in a round. It removes what rounding and changing weights add to their sum."""
+REPORT_EVERY = 4
+"""Rounds between two reports of the scales."""
+_MEASURE_EVERY = 4
+"""Steps between two gradients that enter the scales."""
+_MEASURE_RATE = 0.15
+
+
+class ControlVariates:
+    """Corrects the gradients of a replica. Until :meth:`switch_on` it has no hook, and keeps only a sample of the messages.
+
+    Args:
+        parameters: The trained parameters.
+        optimizers: The inner optimizers.
+        sender: Tells the tables and the masked parameters, which get no variates.
+        is_forced: Whether the user wants them without evidence.
+    """
+
+    def __init__(
+        self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer], sender: Sender, is_forced: bool
+    ) -> None:
+        self.parameters = {name: p for name, p in parameters.items() if sender.role(name) != "table" and p.numel()}
+        self.is_forced = is_forced
+        self.is_on = False
+        self.on_host = False
+        """Whether the variates are kept in the memory of the host, and visit the device in each step."""
+        self.evidence = Evidence()
+        self.values: dict[str, Tensor] = {}
+        self._sender = sender
+        self._optimizers = list(optimizers)
+        self._names = {id(p): name for name, p in self.parameters.items()}
+        self._summaries: dict[str, Tensor] = {}
+        self._steps: dict[str, int] = {}
+        self._hooks: list[RemovableHandle] = []
+
+    @classmethod
+    def of(
+        cls,
+        plan: Plan,
+        parameters: Mapping[str, Tensor],
+        optimizers: Sequence[Optimizer],
+        sender: Sender,
+        obstacle: str,
+    ) -> ControlVariates | None:
+        """Return the variates that a plan asks for, if any. ``obstacle`` names what rules them out in this run.
+
+        Raises:
+            ValueError: they are forced, and ruled out.
+        """
+        wishes = {sync.outer.control_variates for sync in plan if isinstance(sync.outer, BoundedNesterov)}
+        if not wishes or False in wishes:
+            return None
+        if sender.first_edition:
+            obstacle = "a run that an earlier release began"
+        elif not optimizers:
+            obstacle = "an Engine that was given no optimizers"
+        elif plan.corrections:
+            obstacle = "the plan's corrections"
+        is_forced = True in wishes
+        if obstacle and is_forced:
+            raise RefusalError(f"BoundedNesterov(control_variates=True) does not work with {obstacle}; leave it out")
+        variates = cls(parameters, optimizers, sender, is_forced)
+        if obstacle or (variates._numel < SAMPLE and not is_forced):
+            return None
+        return variates
+
+    @property
+    def _numel(self) -> int:
+        return sum(p.numel() for p in self.parameters.values())
+
+    def fields_in(self, fields: Iterable[Field]) -> list[Field]:
+        """Return those tensors of a message that have variates."""
+        return [field for field in fields if field.name in self.parameters]
+
+    @property
+    def notice(self) -> str:
+        """The line that tells the user why they were switched on."""
+        return (
+            f"the machines have different data, so each now corrects its gradients, with {as_bytes(4 * self._numel)} more memory; "
+            "outer=BoundedNesterov(control_variates=False) turns that off"
+        )
+
+    def switch_on(self) -> None:
+        """Measure and correct the gradients from now on."""
+        if self.is_on:
+            return
+        self.is_on = True
+        self.evidence = Evidence()
+        for device in {p.device for p in self.parameters.values()}:
+            memory = device_memory(device)
+            self.on_host |= memory is not None and not fits(4 * self._numel, memory)
+        self.follow(self._optimizers)
+
+    def follow(self, optimizers: Sequence[Optimizer]) -> None:
+        """Take the loop's present optimizers."""
+        self.close()
+        self._optimizers = list(optimizers)
+        if self.is_on:
+            stepping = {id(inner): inner for optimizer in optimizers for inner in self._innermost(optimizer)}
+            self._hooks = [before_update(optimizer, self._correct) for optimizer in stepping.values()]
+
+    def _innermost(self, optimizer: Optimizer) -> Iterator[Optimizer]:
+        """Yield the optimizers that take the step. A wrapper may have yet to unscale the gradients, or to make them private."""
+        inner = [each for each in wrapped(optimizer) if self._parameters_of(each)]
+        if not inner:
+            yield optimizer
+        for each in inner:
+            yield from self._innermost(each)
+
+    def _parameters_of(self, optimizer: Optimizer) -> dict[str, Tensor]:
+        held = (p for group in optimizer.param_groups for p in group["params"])
+        return {self._names[id(p)]: p for p in held if id(p) in self._names}
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks = []
+
+    # ------------------------------------------------------------------ in each step
+
+    @torch.no_grad()
+    def _correct(self, optimizer: Optimizer) -> None:
+        # A gradient scaler leaves the unscaling to a fused optimizer.
+        loss_scale = getattr(optimizer, "grad_scale", None)
+        for name, parameter in self._parameters_of(optimizer).items():
+            gradient = parameter.grad
+            if gradient is None or gradient.is_sparse or name in self._sender.masked:
+                continue
+            self._measure(name, gradient, loss_scale)
+            if name not in self.values:
+                continue
+            variate = self.values[name].to(gradient.device, non_blocking=True)
+            gradient.sub_(variate if loss_scale is None else variate * loss_scale)
+
+    def _measure(self, name: str, gradient: Tensor, loss_scale: Tensor | None) -> None:
+        steps = self._steps.get(name, 0)
+        self._steps[name] = steps + 1
+        if steps % _MEASURE_EVERY:
+            return
+        new = scales.summary(gradient if loss_scale is None else gradient / loss_scale)
+        old = self._summary(name)
+        rate = max(_MEASURE_RATE, 1 / (steps // _MEASURE_EVERY + 1))
+        self._summaries[name] = old.lerp(new, rate).where(new.sum().isfinite(), old)
+
+    def _summary(self, name: str) -> Tensor:
+        parameter = self.parameters[name]
+        if name in self._summaries:
+            return self._summaries[name]
+        return torch.zeros(scales.length(parameter.shape), dtype=torch.float32, device=parameter.device)
+
+    # ------------------------------------------------------------------ in each round
+
+    def summaries(self, fields: Sequence[Field]) -> Tensor:
+        """Return the sizes of this replica's gradients, for :func:`report`."""
+        return torch.cat([self._summary(field.name) for field in fields])
+
+    @torch.no_grad()
+    def update(self, fields: Sequence[Field], own: Tensor, mean: Tensor, common: Tensor) -> None:
+        """Follow a round.
+
+        Args:
+            fields: The tensors of the messages that have variates.
+            own: This replica's message as the others have decoded it. It is overwritten.
+            mean: The mean message.
+            common: The mean of the replicas' last reports.
+        """
+        lengths = [scales.length(field.shape) for field in fields]
+        *summaries, squares = torch.split(common.to(own.device, torch.float32), [*lengths, len(fields)])
+        for field, summary, reported in zip(fields, summaries, squares, strict=True):
+            # The learning rate may have risen since the report.
+            size = torch.maximum(reported, _mean_square(field.of(mean))).sqrt()
+            departure = field.of(own).sub_(field.of(mean)).div_(size)
+            step = scales.scale_(departure, summary).nan_to_num_(0.0, 0.0, 0.0)
+            variate = self.variate(field.name)
+            variate.mul_(1.0 - LEAK).add_(step.to(variate.device), alpha=RATE)
+
+    def variate(self, name: str) -> Tensor:
+        """Return the variate of a parameter, which begins at zero."""
+        if name not in self.values:
+            parameter = self.parameters[name]
+            device = "cpu" if self.on_host else parameter.device
+            self.values[name] = torch.zeros(parameter.shape, dtype=torch.float32, device=device)
+        return self.values[name]
+
+    def clear(self, names: Iterable[str]) -> None:
+        """Set variates to zero, and free their memory."""
+        for name in list(names):
+            self.values.pop(name, None)
+
+    # ------------------------------------------------------------------ state
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, without copies."""
+        return {
+            "on": self.is_on,
+            "evidence": self.evidence.state_dict(),
+            "values": dict(self.values),
+            "summaries": dict(self._summaries),
+            "steps": dict(self._steps),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from saved state."""
+        self.close()
+        self.is_on = False
+        if state["on"]:
+            self.switch_on()
+        self.evidence.load_state_dict(state["evidence"])
+        self.values = {}
+        for name, values in state["values"].items():
+            self.variate(name).copy_(values)
+        self._summaries = {name: each.to(self.parameters[name].device) for name, each in state["summaries"].items()}
+        self._steps = dict(state["steps"])
+
+
+def report(fields: Sequence[Field], summaries: Tensor, message: Tensor) -> Tensor:
+    """Return all that a replica sends for the variates: the sizes of its gradients, and those of its message."""
+    squares = torch.stack([_mean_square(field.of(message)) for field in fields])
+    return torch.cat([summaries.to(squares.device), squares]).bfloat16()
+
+
+def report_length(fields: Sequence[Field]) -> int:
+    """Return the length of a :func:`report`."""
+    return sum(scales.length(field.shape) + 1 for field in fields)
+
+
+def _mean_square(tensor: Tensor) -> Tensor:
+    norm: Tensor = torch.linalg.vector_norm(tensor)
+    return norm.square().float() / tensor.numel()

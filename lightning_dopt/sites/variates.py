@@ -1,0 +1,233 @@
+"""Control variates at a site, where machines come and go; see :mod:`lightning_dopt.engine.variates`.
+
+The variates of a fragment add up to zero over the machines of their last update, the **holders**. So they are updated only in
+rounds that count all holders, and all begin at zero again once a holder has left or has lost its own. Each offer names the last
+update of its variates, from which all machines draw the same conclusion.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.engine.variates.evidence import THRESHOLD, places_in
+from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report, report_length
+from lightning_dopt_command.store.client import Client, DamagedError
+from lightning_dopt_command.store.log import Offer, Record, at
+
+from . import trees
+from .anchors import message_of
+from .fragments import FlatFragment, StoredPiece
+from .results import Result
+
+PATIENCE = 4
+"""Rounds of a fragment that a holder may miss."""
+MOST_REPORTS = 8
+"""Reports of a round that are read."""
+
+
+@dataclass
+class _Standing:
+    """What the holders of a fragment's variates agree on."""
+
+    step: int = 0
+    """The step of the last update; 0 if the variates are zero."""
+    holders: list[int] = field(default_factory=list)
+    updates: int = 0
+    missed: int = 0
+    common: Tensor | None = None
+    """The mean of the last reports."""
+
+
+class SentMessage:
+    """Keeps a message as the other machines decode it: the sample at ``places``, or all of it.
+
+    Args:
+        fragment: The fragment of the message.
+        places: ``None`` keeps all.
+        summaries: The sizes of the gradients, if the offer has a report.
+    """
+
+    def __init__(self, fragment: FlatFragment, places: Tensor | None, summaries: Tensor | None) -> None:
+        self.fragment = fragment
+        self.places = places
+        self.summaries = summaries
+        self.values = torch.zeros(fragment.numel if places is None else len(places), dtype=fragment.dtype, device="cpu")
+        self.common: Tensor | None = None
+        """The mean of the reports of its round, if that has any."""
+
+    def add(self, piece: StoredPiece, decoded: Tensor) -> None:
+        """Take a piece."""
+        if self.places is None:
+            self.values[piece.start : piece.stop] = decoded
+            return
+        inside = (self.places >= piece.start) & (self.places < piece.stop)
+        self.values[inside] = decoded[self.places[inside] - piece.start]
+
+
+class SiteVariates:
+    """Follows the rounds of a site.
+
+    Args:
+        variates: Those of this machine.
+        client: The client of the store.
+    """
+
+    def __init__(self, variates: ControlVariates, client: Client) -> None:
+        self.variates = variates
+        self.client = client
+        self.changed: set[str] = set()
+        """The variates that the machine's other devices have yet to get."""
+        self._standings: dict[str, _Standing] = {}
+        self._sent: dict[FlatFragment, SentMessage] = {}
+        self._places: dict[FlatFragment, Tensor] = {}
+
+    def _standing(self, fragment: FlatFragment) -> _Standing:
+        return self._standings.setdefault(fragment.names[0], _Standing())
+
+    def _sent_in(self, fragments: list[FlatFragment]) -> SentMessage | None:
+        return next((self._sent[fragment] for fragment in fragments if fragment in self._sent), None)
+
+    # ------------------------------------------------------------------ while training waits
+
+    def before_send(self, offer: Offer, fragments: list[FlatFragment]) -> Offer:
+        """Prepare to keep the message of an offer, and return the offer with what it says of the variates."""
+        variates = self.variates
+        fragment = next((each for each in fragments if variates.fields_in(each.fields)), None)
+        if fragment is None:
+            return offer
+        fields = variates.fields_in(fragment.fields)
+        if variates.is_forced:
+            variates.switch_on()
+        if not variates.is_on:
+            if fragment not in self._places:
+                self._places[fragment] = places_in(fields)
+            self._sent[fragment] = SentMessage(fragment, self._places[fragment], None)
+            return offer
+        standing = self._standing(fragment)
+        # The first report may have seen no gradient.
+        reports = standing.updates < 2 or standing.updates % REPORT_EVERY == 0
+        summaries = variates.summaries(fields).cpu() if reports else None
+        self._sent[fragment] = SentMessage(fragment, None, summaries)
+        return replace(offer, variates=standing.step, reports=reports)
+
+    def received(self, result: Result, site: str) -> None:
+        """Follow a round in which this site has sent, before its outer step."""
+        record = result.record
+        sent = self._sent_in(result.round.fragments)
+        if sent is None:
+            return
+        fragment = sent.fragment
+        del self._sent[fragment]
+        own = record.on_time.get(site)
+        if record.is_written:
+            self._clear(fragment)
+            return
+        # Late messages, and those that a mean has dropped, would keep the departures from adding up to zero.
+        is_whole = all(offer.step == record.step for offer in record.counted) and not result.left_out
+        if own is None or own not in record.counted or len(record.counted) < 2 or not is_whole or record.is_tail:
+            self._miss(fragment)
+        elif sent.places is None:
+            self._update(sent, own, record, result.directions[fragment])
+        elif not self.variates.is_on:
+            mean = result.directions[fragment][sent.places]
+            # The inner momentum of a slow machine lasts for more rounds.
+            steps = min(offer.steps for offer in record.counted)
+            self.variates.evidence.add(fragment.names[0], sent.values, mean, max(steps, 1))
+            self._decide(record)
+
+    def _decide(self, record: Record) -> None:
+        others_correct = any(offer.variates is not None for offer in record.counted)
+        if others_correct or float(self.variates.evidence.cosine) > THRESHOLD:
+            self.variates.switch_on()
+            self.client.say(f"step {record.reached}: {self.variates.notice}")
+
+    def _update(self, sent: SentMessage, own: Offer, record: Record, mean: Tensor) -> None:
+        fragment = sent.fragment
+        standing = self._standing(fragment)
+        steps = {offer.number: offer.variates for offer in record.counted if offer.variates is not None}
+        if len(steps) < len(record.counted) or not steps.keys() >= set(standing.holders):
+            self._miss(fragment)
+            return
+        newest = max(steps.values())
+        if any(steps[holder] != newest for holder in standing.holders):
+            self._clear(fragment)
+        has_reports = any(offer.reports for offer in record.counted)
+        common = sent.common if has_reports else standing.common
+        if common is None:
+            self._miss(fragment)
+            return
+        fields = self.variates.fields_in(fragment.fields)
+        self.variates.update(fields, sent.values.mul_(own.stretch), mean, common)
+        self.changed.update(each.name for each in fields)
+        # After a change of the holders all count anew, so that they report in the same rounds.
+        updates = standing.updates if len(set(steps.values())) == 1 else 0
+        self._standings[fragment.names[0]] = _Standing(record.step, sorted(steps), updates + 1, common=common)
+
+    def _miss(self, fragment: FlatFragment) -> None:
+        standing = self._standing(fragment)
+        standing.missed += 1
+        if standing.missed > PATIENCE:
+            self._clear(fragment)
+
+    def _clear(self, fragment: FlatFragment) -> None:
+        self.changed.update(self.variates.values.keys() & fragment.names)
+        self.variates.clear(fragment.names)
+        self._standings.pop(fragment.names[0], None)
+
+    def clear(self) -> None:
+        """Forget all variates. Those of a machine that trains alone would push it one way for ever."""
+        self.changed.update(self.variates.values)
+        self.variates.clear(self.variates.values)
+        self._standings.clear()
+
+    # ------------------------------------------------------------------ in the background
+
+    def listener(self, fragment: FlatFragment) -> Callable[[StoredPiece, Tensor], None] | None:
+        """Return the function that wants the decoded pieces of a fragment, if any does."""
+        return self._sent[fragment].add if fragment in self._sent else None
+
+    def report(self, fragments: list[FlatFragment]) -> bytes | None:
+        """Return the report of an offer that has been encoded, if it has one."""
+        sent = self._sent_in(fragments)
+        if sent is None or sent.summaries is None:
+            return None
+        fields = self.variates.fields_in(sent.fragment.fields)
+        return trees.pack(report(fields, sent.summaries, sent.values).view(torch.uint8))
+
+    async def read_reports(self, record: Record, fragments: list[FlatFragment]) -> None:
+        """Download the reports of a round. If one is missing or damaged, the round changes no variates."""
+        sent = self._sent_in(fragments)
+        offers = [offer for offer in record.counted if offer.reports][:MOST_REPORTS]
+        if sent is None or sent.places is not None or not offers:
+            return
+        nbytes = 2 * report_length(self.variates.fields_in(sent.fragment.fields))
+        try:
+            contents = await asyncio.gather(*(self.client.read(report_key(offer)) for offer in offers))
+            messages = [message_of(content or b"", nbytes) for content in contents]
+        except DamagedError:
+            return
+        sent.common = torch.stack(messages).view(torch.bfloat16).float().mean(0)
+
+    # ------------------------------------------------------------------ state
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state while no round is pending."""
+        standings = {name: asdict(standing) for name, standing in self._standings.items()}
+        return {**self.variates.state_dict(), "standings": standings}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from saved state."""
+        self.variates.load_state_dict(state)
+        self._standings = {name: _Standing(**saved) for name, saved in state["standings"].items()}
+        self.changed.update(self.variates.values)
+
+
+def report_key(offer: Offer) -> str:
+    """Return the key of an offer's report, which is deleted with its pieces."""
+    return at("data", offer.step, offer.site, "scales")
