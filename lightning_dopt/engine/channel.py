@@ -38,6 +38,8 @@ class Channel:
         shared_memory: Whether this channel gets the state of the codec's memory from another channel, and creates none.
     """
 
+    balances_own = False
+    """Whether the own messages are those for control variates: their mean is the result, once that is complete."""
     exchange_class: type[MessageExchange] = MessageExchange
 
     by_neighbor: bool = False

@@ -237,7 +237,11 @@ class MessageExchange:
             own = self._decode_own_chunks(payloads, value)
             self._store_residual()
         swap = self.channel.transfers.swap_checked
-        mixed = yield from two_phase.communicate(payloads, self.seed, self.sync.combine, swap, self._result_buffer())
+        # The control variates of slow_link add up to zero only if the own messages add up to the result.
+        bearer = self.wire.own if self.channel.balances_own else None
+        mixed = yield from two_phase.communicate(
+            payloads, self.seed, self.sync.combine, swap, self._result_buffer(), bearer
+        )
         return own, mixed
 
     def _decode_own_chunks(self, payloads: list[Tensor], value: Tensor) -> Tensor:

@@ -205,7 +205,7 @@ class LaneRunner:
 
         need_own = self.sync.apply.needs_own
         if self.variates is not None:
-            need_own |= self.variates.before_send(message, round_)
+            need_own = channel.balances_own = self.variates.before_send(message, round_)
         for correction in self.corrections:
             self._publish(correction, message, round_)
             if correction.needs_own:

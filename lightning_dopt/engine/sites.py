@@ -90,8 +90,8 @@ class SiteChannel(Channel):
 
     @override
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
-        # The control variates of slow_link belong to a site, and read its message only after the round.
-        needs_own_share = wire.need_own and self.sync.isotropic and not self.sync.apply.needs_own
+        # Control variates belong to a site, so they take its message for their own.
+        needs_own_share = self.between.balances_own = wire.need_own and self.balances_own
         if needs_own_share:
             wire.own = torch.empty_like(message)
         elif wire.need_own:

@@ -25,6 +25,7 @@ from .layout import Round
 from .live import FragmentWork, Live
 from .pace import Pace
 from .patience import Patience
+from .payoff import PayoffNotice
 from .sender import OfferSender, Outcome
 from .snapshot_writer import SnapshotWriter
 from .standing import Standing
@@ -75,6 +76,7 @@ class StoreRounds:
         """See :attr:`Offer.newcomer`."""
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
+        self._payoff = PayoffNotice(self.client.warn)
         self._announced_rung: Rung | None = None
 
     @property
@@ -251,6 +253,7 @@ class StoreRounds:
         self.pace.compare(None if has_moved_on else own)
         self.pace.watch(late=was_late)
         self._announce_rung()
+        self._payoff.on_applied(record)
 
     def clear_variates(self) -> None:
         """Forget the control variates, if this site has any."""

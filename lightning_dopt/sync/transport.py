@@ -133,9 +133,19 @@ class TwoPhase:
         return all(piece.scale == 1.0 for packing in packings for piece in packing.pieces)
 
     def communicate(
-        self, payloads: Sequence[Tensor], seed: int, combine: Combine, swap: Swap, out: Tensor
+        self,
+        payloads: Sequence[Tensor],
+        seed: int,
+        combine: Combine,
+        swap: Swap,
+        out: Tensor,
+        own: Tensor | None = None,
     ) -> Comm[Tensor]:
-        """Run both phases and return the result in ``out``."""
+        """Run both phases and return the result in ``out``.
+
+        ``own`` is this rank's decoded message. It takes on the error of the rank's second compression, so that the result is
+        exactly the mean of all ranks' ``own``.
+        """
         others = [j for j in range(self.size) if j != self.rank]
         owners = [j for j in others if self.chunks[j].nbytes]
         sources = others if self.mine.nbytes else []
@@ -151,7 +161,8 @@ class TwoPhase:
             )
 
         # Second phase: each owner sends the mean of its chunk to all ranks.
-        means = {self.rank: self._mean(received, seed, combine, out[self.mine.first : self.mine.last])}
+        span = slice(self.mine.first, self.mine.last)
+        means = {self.rank: self._mean(received, seed, combine, out[span], None if own is None else own[span])}
         if self.size > 1:
             means |= yield from swap(
                 dict.fromkeys(sources, means[self.rank]),
@@ -161,13 +172,17 @@ class TwoPhase:
         empty = means[self.rank][:0]
         return self.decode([means.get(j, empty) for j in range(self.size)], seed, out, phase=1)
 
-    def _mean(self, received: Mapping[int, Tensor], seed: int, combine: Combine, out: Tensor) -> Tensor:
+    def _mean(
+        self, received: Mapping[int, Tensor], seed: int, combine: Combine, out: Tensor, bearer: Tensor | None
+    ) -> Tensor:
         """Return this rank's chunk of the mean, encoded again; ``out`` is a temporary buffer of the chunk's length."""
         if not self.mine.nbytes:
             return received[self.rank]
         first_seed = key(seed, 2 * self.rank)
         decoders = [(1.0 / self.size, partial(_decode, self.mine, received[j], first_seed)) for j in range(self.size)]
         combine(decoders, out.zero_())
+        if bearer is not None:
+            bearer.sub_(out, alpha=self.size)
 
         value = out
         if self.relay is not None:
@@ -179,6 +194,8 @@ class TwoPhase:
             own = torch.zeros_like(value)
             chunk.decode_add(payload, own, 1.0, second_seed)
             self.relay.sent(own, self.state)
+        if bearer is not None:
+            chunk.decode_add(payload, bearer, self.size, second_seed)
         return payload
 
     @cached_property

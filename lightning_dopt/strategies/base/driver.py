@@ -32,6 +32,7 @@ from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, Optimizer
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
+from lightning_dopt.sync import payoff
 
 
 class LoopDriver:
@@ -241,7 +242,8 @@ class LoopDriver:
         variates = engine.variates
         if variates is not None and variates.is_on and not (variates.is_forced or self._has_told_of_variates):
             self._has_told_of_variates = True
-            rank_zero_info(f"slow_link, step {engine.step}: {variates.notice}")
+            if engine.world.rank == 0:
+                rank_zero_info(f"slow_link, step {engine.step}: {variates.notice}")
         if engine.fitter is not None and engine.fitter.unreported_rung is not None:
             rung = engine.fitter.unreported_rung
             engine.fitter.unreported_rung = None
@@ -249,6 +251,9 @@ class LoopDriver:
             rank_zero_info(
                 f"slow_link: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"
             )
+            machines = engine.world.size // (engine.fitter.runners[0].sync.topology.site_size or 1)
+            if line := payoff.warning(machines, rung.options["sync_every"]):
+                rank_zero_info(f"slow_link: {line}")
 
     def _begin_to_communicate(self) -> None:
         self._has_communicated = True

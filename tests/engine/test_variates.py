@@ -1,0 +1,149 @@
+"""Control variates and own outer steps on fixed ranks."""
+
+import copy
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt.engine.variates import scales
+from lightning_dopt.engine.variates.replica import ControlVariates
+from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.outer.shaping import Sender
+from tests.support.own_data import SHAPES, adam, error, gradients, imbalance, plan, simulation, start
+
+
+def equal(first, second):
+    return all(torch.equal(first[name], second[name]) for name in SHAPES)
+
+
+def saved(run):
+    run._all(dopt.Engine.wait_pending, run.alive)
+    parts = zip(run.replicas, run.optimizers, run.engines, strict=True)
+    return copy.deepcopy(
+        [(replica, optimizer.state_dict(), engine.state_dict()) for replica, optimizer, engine in parts]
+    )
+
+
+def resumed(run, states):
+    for rank, (weights, optimizer, engine) in enumerate(states):
+        for name, values in weights.items():
+            run.replicas[rank][name].data.copy_(values)
+        run.optimizers[rank].load_state_dict(optimizer)
+        run.engines[rank].load_state_dict(engine)
+    return run
+
+
+def test_different_data_switch_them_on_and_lead_to_the_optimum_of_all():
+    corrected = simulation(plan()).run(400)
+    plain = simulation(plan(control_variates=False)).run(400)
+    assert imbalance([engine.variates for engine in corrected.engines]) < 1e-4
+    assert error(corrected.replicas[0]) < 0.5 * error(plain.replicas[0])
+
+
+@pytest.mark.parametrize("bits", [4, 1])
+def test_equal_data_leave_the_run_as_it_is(bits):
+    watching = simulation(plan(bits=bits), differ=False).run(160)
+    plain = simulation(plan(bits=bits, control_variates=False), differ=False).run(160)
+    assert equal(watching.replicas[0], plain.replicas[0])
+    assert not watching.engines[0].variates.values
+
+
+@pytest.mark.parametrize(("n", "within", "bits"), [(3, 1, 1), (4, 2, 4)])
+def test_they_add_up_to_zero(n, within, bits):
+    run = simulation(plan(bits=bits, within=within), n, within=within).run(120)
+    variates = [engine.variates for engine in run.engines]
+    assert imbalance(variates) < 1e-4
+    assert equal(variates[0].values, variates[within - 1].values)
+
+
+@pytest.mark.parametrize(("steps", "stop"), [(8, 45), (8, 91), (32, 53)])
+def test_a_resumed_and_offloaded_run_equals_an_undisturbed_one(steps, stop):
+    whole = simulation(plan(steps)).run(stop)
+    again = resumed(simulation(plan(steps), offload=True), saved(whole))
+    assert equal(whole.run(60).replicas[1], again.run(60).replicas[1])
+
+
+def test_a_run_of_an_earlier_release_keeps_its_rule():
+    states = saved(simulation(plan(16)))
+    for _, _, engine in states:
+        del engine["first_edition"], engine["variates"]
+    earlier = resumed(simulation(plan(16)), states).run(20)
+    earlier = resumed(simulation(plan(16)), saved(earlier)).run(140)
+    assert equal(earlier.replicas[0], simulation(plan(16, own_gain=None, control_variates=False)).run(160).replicas[0])
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_gradient_scaler_changes_nothing(fused):
+    def train(enabled):
+        weight = torch.nn.Parameter(torch.zeros(4, 4))
+        optimizer = adam([weight], fused=fused)
+        variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True)
+        variates.switch_on()
+        variates.variate("w").fill_(3.0)
+        scaler = torch.amp.GradScaler("cpu", enabled=enabled)
+        for factor in [torch.inf] * enabled + [1.0] * 2:
+            optimizer.zero_grad()
+            scaler.scale(factor * weight.sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert variates.state_dict()["summaries"]["w"].max() <= 1
+        return weight.detach()
+
+    assert (train(False) > 0).all()
+    torch.testing.assert_close(train(True), train(False))
+
+
+def test_the_scales_are_of_the_gradients_that_a_wrapper_has_made_private():
+    class Private(torch.optim.SGD):
+        def __init__(self, inner):
+            super().__init__(inner.param_groups)
+            self.inner = inner
+
+        def step(self):
+            weight.grad.fill_(2.0)
+            self.inner.step()
+
+    weight = torch.nn.Parameter(torch.zeros(4, 4))
+    optimizer = Private(adam([weight]))
+    variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True)
+    variates.switch_on()
+    weight.grad = torch.rand(4, 4)
+    optimizer.step()
+    assert (variates.state_dict()["summaries"]["w"] == 4).all()
+
+
+def test_a_summary_restores_a_gradient_of_rank_one_and_stays_small():
+    gradient = torch.outer(torch.rand(6), torch.rand(8)).view(6, 2, 4)
+    torch.testing.assert_close(scales.scale_(torch.ones(6, 2, 4), scales.summary(gradient)), gradient)
+    assert scales.length(torch.Size([8, 576])) == 9
+
+
+def test_forcing_them_where_they_cannot_work_is_refused():
+    with pytest.raises(ValueError, match=r"control_variates=True\) does not work with an Engine that was given no"):
+        dopt.Engine(plan(control_variates=True), start(), simulation(plan()).worlds[0])
+
+
+def test_own_steps_follow_their_formula_until_a_fragment_leaves():
+    run = simulation(plan(32, bound=None, first_share=1.0, own_gain=1.5)).run(48)
+    weights = {name: tensor.requires_grad_() for name, tensor in start().items()}
+    earlier = start()
+    optimizer = adam(weights.values())
+    for step in range(1, 49):
+        for name, gradient in zip(SHAPES, gradients(weights, 0, step), strict=True):
+            weights[name].grad = gradient
+        optimizer.step()
+        for name in SHAPES if step in (32, 40, 48) else ():
+            change = earlier[name] - weights[name].detach()
+            make_isotropic([change])
+            weights[name].data.copy_(earlier[name].sub_(change, alpha=1.5))
+    unsent = [
+        lane.lane.fields[0].name for runner in run.engines[0].runners if not runner.rounds for lane in runner.lanes
+    ]
+    assert unsent
+    for name in unsent:
+        assert (run.replicas[0][name] - weights[name]).norm() < 0.02 * weights[name].norm()
+
+
+def test_short_rounds_have_no_own_steps():
+    assert equal(simulation(plan()).run(24).replicas[0], simulation(plan(own_gain=None)).run(24).replicas[0])
