@@ -221,6 +221,8 @@ class LaneRunner:
         flight.sent = sent
         flight.buffers += buffers
         self.flights.append(flight)
+        if self.variates is not None:
+            self.variates.after_send()
 
     def _form_message(self, buffers: list[Tensor]) -> Tensor:
         """Return the live tensor, or its change since the anchor. Memory taken from the pool is appended to ``buffers``."""
@@ -443,6 +445,7 @@ class LaneRunner:
                 yield from self._apply_remainder(self.flights.pop(0))
             else:
                 yield from self.apply(self.last_step)
+        yield from self.wait_pending()
 
     def _apply_remainder(self, flight: Flight) -> Comm[None]:
         """Apply the last result of ``OneRound``, without the share of the own message that was applied at its send."""

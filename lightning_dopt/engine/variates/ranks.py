@@ -1,4 +1,4 @@
-"""Control variates on fixed ranks. What ranks must agree on travels beside a message, so that none waits for it."""
+"""Control variates on fixed ranks. What ranks must agree on travels behind a message, and is read a round later."""
 
 from __future__ import annotations
 
@@ -36,47 +36,63 @@ class LaneVariates:
         self._places = places_in(self.fields).to(self._device)
         self._sample: Tensor | None = None
         """The sample of the message in flight, if it left before the variates were switched on."""
+        self._to_share: Tensor | None = None
         self._shared: Pending | Tensor | None = None
-        """The largest evidence or the sum of the reports that have left with that message."""
+        """The largest evidence, which is one number, or the sum of the reports."""
+        self._has_arrived = False
+        """Whether a round has passed since that left."""
         self._common: Tensor | None = None
-        self._updates = 0
+        self._reports = 0
 
     def before_send(self, message: Tensor, round_: int) -> bool:
         """Look at a message, and return whether :meth:`received` needs it as the other ranks decode it."""
         variates = self.variates
         if variates.is_forced:
             variates.switch_on()
+        self._sample = None if variates.is_on else message[self._places]
+        self._has_arrived = self._shared is not None
+        if self._has_arrived:
+            return variates.is_on
         is_turn = round_ % REPORT_EVERY == self.turn % REPORT_EVERY
-        self._sample = self._shared = None
-        if not variates.is_on:
-            self._sample = message[self._places]
-            if is_turn and round_ >= REPORT_EVERY:
-                cosine = message.new_zeros(1).float() + variates.evidence.cosine
-                self._shared = self.world.all_reduce_max(cosine, LABEL)
-            return False
         # The first report may have seen no gradient.
-        if is_turn or self._updates < 2:
-            own = report(self.fields, variates.summaries(self.fields), message)
-            own[-len(self.fields) :] /= self.parts
-            self._shared = self.world.all_reduce(own, LABEL, overhead=True)
-        return True
+        if variates.is_on and (is_turn or self._reports < 2):
+            self._to_share = report(self.fields, variates.summaries(self.fields), message)
+            self._to_share[-len(self.fields) :] /= self.parts
+            self._reports += 1
+        elif is_turn and round_ >= REPORT_EVERY:
+            self._to_share = message.new_zeros(1).float() + variates.evidence.cosine
+        return variates.is_on
+
+    def after_send(self) -> None:
+        """Send the evidence or a report, if one is due."""
+        values, self._to_share = self._to_share, None
+        if values is None:
+            return
+        if self.variates.is_on:
+            self._shared = self.world.all_reduce(values, LABEL, overhead=True)
+        else:
+            self._shared = self.world.all_reduce_max(values, LABEL)
 
     def received(self, own: Tensor | None, mean: Tensor, steps: int) -> Comm[None]:
         """Follow the result of a round of so many steps."""
-        yield from self.wait_pending()
         variates = self.variates
-        shared = self._shared
-        if own is not None:
-            if isinstance(shared, Tensor):
-                self._common = shared.float() / self.world.size
-            assert self._common is not None
+        if self._has_arrived:
+            yield from self._take_shared()
+        if own is not None and self._common is not None:
             variates.update(self.fields, own, mean, self._common)
-            self._updates += 1
         elif self._sample is not None and not variates.is_on:
             variates.evidence.add(self.fields[0].name, self._sample, mean[self._places], steps)
-            if isinstance(shared, Tensor) and float(shared) > THRESHOLD:
-                variates.switch_on()
-        self._sample = self._shared = None
+        self._sample = None
+
+    def _take_shared(self) -> Comm[None]:
+        yield from self.wait_pending()
+        shared, self._shared = self._shared, None
+        self._has_arrived = False
+        assert isinstance(shared, Tensor)
+        if len(shared) > 1:
+            self._common = shared.float() / self.world.size
+        elif float(shared) > THRESHOLD:
+            self.variates.switch_on()
 
     def wait_pending(self) -> Comm[None]:
         """Wait for what has left with the last message, without acting on it."""
@@ -90,11 +106,18 @@ class LaneVariates:
     def state_dict(self) -> dict[str, Any]:
         """Return the state (call :meth:`wait_pending` first)."""
         shared = self._shared if isinstance(self._shared, Tensor) else None
-        return {"sample": self._sample, "shared": shared, "common": self._common, "updates": self._updates}
+        return {
+            "sample": self._sample,
+            "shared": shared,
+            "common": self._common,
+            "arrived": self._has_arrived,
+            "reports": self._reports,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from saved state."""
         self._sample = None if state["sample"] is None else state["sample"].to(self._device)
         self._shared = state["shared"]
         self._common = state["common"]
-        self._updates = state["updates"]
+        self._has_arrived = state["arrived"]
+        self._reports = state["reports"]
