@@ -4,6 +4,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.engine.sync_runner import lanes_of
 
 SHAPES = {f"layer.{k}.weight": (32, 32) for k in range(4)}
 STEP = 0.2
@@ -26,4 +27,9 @@ def sgd(parameters):
 
 
 def simulation(link=None, n=2, optimizer=sgd, **options):
-    return dopt.Simulation(plans.slow_link(**options), n, start, backward, optimizer, link, STEP)
+    run = dopt.Simulation(plans.slow_link(**options), n, start, backward, optimizer, link, STEP)
+    # The targets differ, and with matrices this small the reports of control variates would be as long as a message.
+    for engine in run.engines:
+        for lane in lanes_of(engine.runners):
+            lane.variates = None
+    return run

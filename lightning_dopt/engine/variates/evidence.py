@@ -18,7 +18,7 @@ SAMPLE = 2048
 """Elements of a message that are compared. A model with fewer gives too little evidence."""
 LAG = 32
 """Steps between two departures that are compared. The inner momentum has forgotten the first by then."""
-THRESHOLD = 0.15
+THRESHOLD = 0.2
 """The mean cosine of departures above which the data differ."""
 _RATE = 0.125
 """Weight of the newest cosine in that mean, which begins at zero."""

@@ -22,7 +22,7 @@ from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.units import as_bytes
 
-RATE = 0.1
+RATE = 0.08
 """The step of a variate in a round, in units of the gradient's size."""
 LEAK = 0.002
 """The share of a variate that is forgotten in a round. It removes what rounding and changing weights add to their sum."""
