@@ -231,6 +231,7 @@ nav:
       - Slow links: measurements/slow_links.md
       - Hosted runs: measurements/hosted.md
       - Fixed ranks through a host: measurements/relay.md
+      - Large models on a home link: measurements/large_models.md
       - TRL behind a slow link: measurements/other_loops.md
       - Local updates: measurements/local_updates.md
       - Compressed gradients: measurements/compression.md

@@ -346,7 +346,8 @@ def _square(piece: StoredPiece, values: Tensor) -> float:
 
 def norm_of(values: Tensor) -> float:
     """Return the norm of a vector, without overflow and without a copy of it."""
-    return math.hypot(*(float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in values.split(1 << 18)))
+    parts = torch.split(values, 1 << 18)
+    return math.hypot(*(float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in parts))
 
 
 def with_sizes(offer: Offer, anchors: Mapping[FlatFragment, Anchor], live: Mapping[FlatFragment, Tensor]) -> Offer:

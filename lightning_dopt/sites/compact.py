@@ -62,7 +62,7 @@ def _can_pack(values: Tensor) -> bool:
 
 
 def _chunks(values: Tensor) -> Iterator[Tensor]:
-    yield from values.view(-1).split(_CHUNK)
+    yield from torch.split(values.view(-1), _CHUNK)
 
 
 def _packed(values: Tensor, bits: int, exact: bool) -> Any:

@@ -154,6 +154,7 @@ def test_the_counter_does_not_jump_over_dropped_steps(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_a_day_with_each_kind_of_fault_ends_with_one_good_model(tmp_path):
     """The faults are three times as frequent as in the week of the benchmark."""
     day = week.simulate(tmp_path, seed=1, days=1.0, pause=1.5 * HOUR)
