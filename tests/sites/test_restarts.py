@@ -120,10 +120,10 @@ def test_a_new_learning_rate_is_not_undone_by_the_checkpoint(tmp_path, only_at_e
     assert "the optimizer is not restored" in again.said
 
 
-def test_a_damaged_checkpoint_costs_one_restart(tmp_path, only_at_exit):
+def test_a_whole_checkpoint_that_cannot_be_loaded_costs_one_restart(tmp_path, only_at_exit):
     folder = tmp_path / "machine0" / "dopt_run"
     hosted(training(fails_at=13), tmp_path, machines=1, check=False)
-    next(folder.rglob("last.ckpt")).write_bytes(b"damaged")
+    torch.save("no checkpoint", next(folder.rglob("last.ckpt")))
     assert hosted(training(), tmp_path, machines=1, check=False)[0].status == 1
     assert CommandProgress.read(folder).stage == "training"
     assert hosted(training(), tmp_path, machines=1)[0].batches[-1].step == 31

@@ -88,7 +88,7 @@ def test_a_model_that_is_cheap_to_upload_counts_after_an_outage_and_error_feedba
         residuals.append((before > 0, residual(outages)))
 
     monkeypatch.setattr(Outages, "rejoin", noting)
-    monkeypatch.setattr(reunion, "IN_MEMORY", 0)  # smaller models are always uploaded
+    monkeypatch.setattr(reunion, "IN_MEMORY", 256)  # smaller models are always uploaded
     run = hosted_run(plans.slow_link(), 120)
     train_at_host(run, [0.5, 0.5], [{}, {"latency": 0.1, "outages": [(10, 40)]}])
     shares = [offer["share"] for record in run.records for offer in record["offers"] if offer.get("share")]
