@@ -74,7 +74,7 @@ class WeightFiles:
             if last - first != math.prod(entry["shape"]) * stored.itemsize:
                 raise _damaged(stream.name)
             tensor = torch.empty(entry["shape"], dtype=dtype or stored)
-            for chunk in tensor.view(-1).split(_CHUNK):
+            for chunk in torch.split(tensor.view(-1), _CHUNK):
                 data = bytearray(stream.read(len(chunk) * stored.itemsize))
                 chunk.copy_(torch.frombuffer(data, dtype=stored))
         return tensor

@@ -338,7 +338,9 @@ class Runner:
             device = next(tensors(run.parts[m])).device  # all stages are on the device of the batch
             self._learn(run, place, read_header((yield run.headers.pop(action)), device))
         spec = run.learned.get(place) or self.specs[place]
-        payload = yield run.payloads.pop(action, None) or self._start_receive(action, run, spec)
+        if action not in run.payloads:
+            run.payloads[action] = self._start_receive(action, run, spec)
+        payload = yield run.payloads.pop(action)
         link, memory, info = self._link(what, pipe, boundary, m, run)
         with full_precision(payload.device):
             return link.decode(payload, spec, memory, info)
