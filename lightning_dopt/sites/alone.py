@@ -60,6 +60,9 @@ class Alone:
         """The steps by which the site's return has moved the run on. No other site has taken them."""
         self.is_written = False
         """Whether the user's code has overwritten the weights."""
+        self.delivered: set[FlatFragment] = set()
+        """The fragments with live weights that still hold a change which the run has counted."""
+        self._stepped: set[FlatFragment] = set()
         self.is_dropped = False
         self.is_spoiled = False
         """Whether the model was dropped because it is far off."""
@@ -112,6 +115,8 @@ class Alone:
         anchor = self.anchors[fragment]
         is_tail = step < self.round.step
         self.is_written |= written
+        self._stepped.add(fragment)
+        self.delivered.discard(fragment)
         with added.holding_still(anchor, still):
             await asyncio.to_thread(anchor.step_alone, live, self.round, is_tail, written)
 
@@ -125,8 +130,18 @@ class Alone:
         # The last rounds are due after the step at which training has ended.
         self.step = min(self.step, step)
 
-    def on_applied(self, record: Record, site: str) -> None:
+    def on_applied(self, record: Record, fragments: Collection[FlatFragment], site: str) -> None:
         """Count the samples that a record has taken over from this site as seen by both models."""
+        # A change that was in flight when the store fell silent may have arrived.
+        for offer in record.counted:
+            if offer.site != site:
+                continue
+            samples = offer.samples / self.layout.rounds_per_period
+            self.apart.shared += samples
+            if self._stepped.isdisjoint(fragments):
+                self.delivered.update(fragments)
+            else:
+                self.apart.samples -= samples
         if record.returned == site:
             brought = record.on_time[site].samples_alone
             self.apart.samples -= brought

@@ -183,7 +183,7 @@ class Outages:
         elif held > alone.round.period:
             kept = min(alone.lead / held, 1.0)
         for fragment, anchor in self.history.anchors.items():
-            if fragment in alone.anchors:
+            if fragment in alone.anchors and fragment not in alone.delivered:
                 await self.live.rebase(anchor, alone.anchors[fragment].values, kept)
             else:
                 await self.live.restart({fragment: anchor})

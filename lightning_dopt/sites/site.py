@@ -300,7 +300,7 @@ class Site:
         if not self.joined:
             return
         if self._outages.alone is not None:
-            self._outages.alone.on_applied(result.record, self.member.site)
+            self._outages.alone.on_applied(result.record, result.round.fragments, self.member.site)
         else:
             self._company.on_applied(result.record)
 
