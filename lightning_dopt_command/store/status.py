@@ -67,6 +67,9 @@ class MachineCounts:
     @property
     def total_samples(self) -> int:
         """The samples that the run has counted, each once."""
+        # The samples alone are a mean over the fragments, and each fragment brings its own rest after the return.
+        if self.samples_alone and self.samples:
+            return round(self.samples.total() / len(self.samples)) + self.samples_alone
         return max(self.samples.values(), default=0) + self.samples_alone
 
 
