@@ -43,17 +43,22 @@ plugins:
         cookbook.md: components/index.md
         corrections.md: components/corrections.md
         custom_components.md: components/custom.md
-        elastic.md: guides/failures.md
-        emulated_links.md: guides/two_machines.md
+        elastic.md: methods/failures.md
+        emulated_links.md: guides/rehearse.md
         end_to_end.md: measurements/compression.md
         examples.md: reference/recipes.md
-        export.md: guides/checkpoints.md
-        failures.md: guides/failures.md
+        export.md: guides/use_model.md
+        failures.md: methods/failures.md
         federated.md: methods/federated.md
         finetune_llm.md: guides/finetune_llm.md
         finetune_vision.md: guides/finetune_vision.md
         forward_only.md: methods/forward_only.md
         gpu.md: guides/gpus.md
+        guides/failures.md: methods/failures.md
+        guides/launchers.md: guides/clusters.md
+        guides/planner.md: guides/choose.md
+        guides/trackers.md: guides/compare.md
+        guides/two_machines.md: guides/clusters.md
         lightning.md: guides/add_to_project.md
         local_learning.md: methods/local_learning.md
         local_updates.md: methods/local_updates.md
@@ -62,8 +67,8 @@ plugins:
         merging.md: methods/local_updates.md
         metrics.md: reference/metrics.md
         minmax.md: methods/minmax.md
-        multinode.md: guides/two_machines.md
-        non_iid.md: guides/compare.md
+        multinode.md: guides/clusters.md
+        non_iid.md: methods/experiments.md
         notebooks.md: guides/add_to_project.md
         outer.md: components/outer.md
         pipeline.md: methods/pipeline.md
@@ -78,9 +83,9 @@ plugins:
         topologies.md: reference/topologies.md
         topology.md: components/topology.md
         troubleshooting.md: guides/troubleshooting.md
-        trust.md: guides/two_machines.md
-        tune.md: guides/planner.md
-        two_sites.md: guides/two_machines.md
+        trust.md: reference/clusters.md
+        tune.md: guides/choose.md
+        two_sites.md: guides/clusters.md
         upgrading.md: guides/upgrading.md
         what.md: components/what.md
         when.md: components/when.md
@@ -119,15 +124,20 @@ exclude_docs: |
 validation:
   anchors: warn
 nav:
-  - Start:
+  - Using it:
       - Overview: index.md
       - Install: install.md
       - Tutorial: tutorial.md
       - Questions people ask: questions.md
-      - Glossary: glossary.md
-  - Guides:
+      - Hosted runs:
+          - Host and join a run: guides/host_and_join.md
+          - Connect the machines: guides/connecting.md
+          - Use a rented machine: guides/rented_machine.md
+          - Keep a run for days: guides/long_runs.md
+          - Rehearse on one computer: guides/rehearse.md
       - Your own code:
           - Add it to your project: guides/add_to_project.md
+          - Your script in a hosted run: guides/hosted_scripts.md
           - Your own LightningCLI: guides/lightning_cli.md
           - Plain torch, Fabric and Hugging Face: guides/other_loops.md
       - Ready-made jobs:
@@ -136,83 +146,123 @@ nav:
           - Pre-train a language model: guides/pretrain_llm.md
           - Classify texts: guides/classify_text.md
           - Fine-tune on images: guides/finetune_vision.md
-          - Test and predict: guides/evaluate.md
-          - Find bad data: methods/data_weights.md
-          - Use the model: guides/use_model.md
-      - Machines:
-          - Host and join a run: guides/host_and_join.md
-          - Your script in a hosted run: guides/hosted_scripts.md
-          - Other strategies by invitation: guides/hosted_ranks.md
-          - Connecting machines: guides/connecting.md
-          - Train through a bucket: guides/shared_bucket.md
-          - A cluster with fixed ranks: guides/two_machines.md
-          - Launchers: guides/launchers.md
-          - GPUs and memory: guides/gpus.md
-      - During a run:
+      - During and after a run:
           - Watch a run: guides/watch.md
-          - Keep a hosted run for days: guides/long_runs.md
-          - Experiment trackers: guides/trackers.md
-          - Compare runs: guides/compare.md
-          - Checkpoints, resume and export: guides/checkpoints.md
-          - Failures: guides/failures.md
-      - Choose a method: guides/choose.md
-      - Let the planner choose: guides/planner.md
-      - Privacy: guides/privacy.md
+          - Log and compare runs: guides/compare.md
+          - Stop and resume: guides/checkpoints.md
+          - Test and predict: guides/evaluate.md
+          - Use the model: guides/use_model.md
+      - Clusters and other set-ups:
+          - Train on a cluster: guides/clusters.md
+          - Train through a bucket: guides/shared_bucket.md
+          - Choose a method: guides/choose.md
+          - Other strategies by invitation: guides/hosted_ranks.md
+          - Privacy: guides/privacy.md
+      - GPUs and memory: guides/gpus.md
       - Troubleshooting: guides/troubleshooting.md
-      - Upgrading: guides/upgrading.md
-      - Notebooks:
+  - Research:
+      - Methods:
+          - How slow_link works: methods/slow_link.md
+          - All methods: methods/index.md
+          - The five founding papers: methods/founding_papers.md
+          - Local updates: methods/local_updates.md
+          - Compressed gradients: methods/compression.md
+          - Gossip: methods/gossip.md
+          - Low-rank models: methods/lowrank.md
+          - Asynchronous training: methods/asynchronous.md
+          - Fault tolerance on a cluster: methods/failures.md
+          - Federated learning: methods/federated.md
+          - Forward passes only: methods/forward_only.md
+          - Sharded training: methods/sharded.md
+          - Pipelines: methods/pipeline.md
+          - Long sequences: methods/sequence.md
+          - Tensor parallelism: methods/tensor.md
+          - Experts: methods/experts.md
+          - Find bad data: methods/data_weights.md
+          - Single papers:
+              - Local learning: methods/local_learning.md
+              - Min-max problems: methods/minmax.md
+              - Bilevel optimization: methods/bilevel.md
+              - Second gradients and noisy links: methods/corrections.md
+              - Tuning by gradients: methods/tuning.md
+              - Measures, networks, objectives: methods/measures.md
+              - Inference: methods/inference.md
+              - Learned messages: methods/messages.md
+              - Graphs: methods/graphs.md
+              - Other ways to learn: methods/other_learning.md
+      - Components:
+          - Overview: components/index.md
+          - When: components/when.md
+          - What: components/what.md
+          - Signal: components/signal.md
+          - Codec: components/codec.md
+          - Topology: components/topology.md
+          - Combine: components/combine.md
+          - Outer optimizer: components/outer.md
+          - Apply: components/apply.md
+          - Corrections: components/corrections.md
+          - Custom components: components/custom.md
+          - Without Lightning: components/bare_torch.md
+          - Architecture: architecture.md
+      - Experiments:
+          - Run experiments: methods/experiments.md
           - slow_link, DiLoCo and DDP: notebooks/diloco.ipynb
           - Gossip on non-IID data: notebooks/gossip.ipynb
-          - Check your GPU: notebooks/gpu_check.ipynb
-  - Methods:
-      - How slow_link works: methods/slow_link.md
-      - All methods: methods/index.md
-      - The five founding papers: methods/founding_papers.md
-      - Local updates: methods/local_updates.md
-      - Compressed gradients: methods/compression.md
-      - Gossip: methods/gossip.md
-      - Asynchronous training: methods/asynchronous.md
-      - Federated learning: methods/federated.md
-      - Forward passes only: methods/forward_only.md
-      - Sharded training: methods/sharded.md
-      - Pipelines: methods/pipeline.md
-      - Long sequences: methods/sequence.md
-      - Tensor parallelism: methods/tensor.md
-      - Experts: methods/experts.md
-      - Single papers:
-          - Local learning: methods/local_learning.md
-          - Low-rank models: methods/lowrank.md
-          - Min-max problems: methods/minmax.md
-          - Bilevel optimization: methods/bilevel.md
-          - Second gradients and noisy links: methods/corrections.md
-          - Tuning by gradients: methods/tuning.md
-          - Measures, networks, objectives: methods/measures.md
-          - Inference: methods/inference.md
-          - Learned messages: methods/messages.md
-          - Graphs: methods/graphs.md
-          - Other ways to learn: methods/other_learning.md
-  - Components:
-      - Overview: components/index.md
-      - When: components/when.md
-      - What: components/what.md
-      - Signal: components/signal.md
-      - Codec: components/codec.md
-      - Topology: components/topology.md
-      - Combine: components/combine.md
-      - Outer optimizer: components/outer.md
-      - Apply: components/apply.md
-      - Corrections: components/corrections.md
-      - Custom components: components/custom.md
-      - Without Lightning: components/bare_torch.md
-      - Architecture: architecture.md
+      - Measurements:
+          - Overview: measurements/index.md
+          - Slow links: measurements/slow_links.md
+          - Long rounds and different data: measurements/long_rounds.md
+          - Hosted runs: measurements/hosted.md
+          - Fixed ranks through a host: measurements/relay.md
+          - Large models on a home link: measurements/large_models.md
+          - TRL behind a slow link: measurements/other_loops.md
+          - Local updates: measurements/local_updates.md
+          - Compressed gradients: measurements/compression.md
+          - Speed of compressors: measurements/compressor_speed.md
+          - Memory and checkpoints: measurements/memory.md
+          - Gossip: measurements/gossip.md
+          - Low-rank models: measurements/lowrank.md
+          - Slow and failing ranks: measurements/failures.md
+          - Sharding and pipelines: measurements/model_parallel.md
+          - Experts and degrees of sharding: measurements/experts.md
+          - Recipes for your own data: measurements/finetuning.md
+          - Large inputs: measurements/inputs.md
+          - Recipes: measurements/recipes.md
+          - Planner: measurements/planner.md
+          - Shared bucket: measurements/shared_bucket.md
+          - The host's port: measurements/port.md
+          - Privacy: measurements/privacy.md
+          - GPUs: measurements/gpu.md
+          - Single papers:
+              - Time of inference: measurements/inference.md
+              - Forward passes only: measurements/forward_only.md
+              - Bilevel and min-max: measurements/bilevel.md
+              - Learned messages: measurements/messages.md
+              - Corrections and tuning: measurements/corrections.md
+              - Measures, networks, objectives: measurements/measures.md
+              - Graphs: measurements/graphs.md
+              - Other ways to learn: measurements/other_learning.md
+          - Claims of the papers: claims.md
   - Reference:
+      - Glossary: glossary.md
+      - Command line: reference/command_line.md
+      - Running:
+          - Hosted runs: reference/hosted.md
+          - Scripts in a hosted run: reference/hosted_scripts.md
+          - The host's port: reference/port.md
+          - Clusters: reference/clusters.md
+          - Checkpoints of fixed ranks: reference/checkpoints.md
+          - Options and Trainer features: reference/trainer.md
+          - Other loops: reference/other_loops.md
+          - GPUs: reference/gpus.md
+          - Check your GPU: notebooks/gpu_check.ipynb
+          - The planner: reference/planner.md
+          - Privacy: reference/privacy.md
       - Strategies, plans, data: reference/api.md
       - Methods: reference/api_methods.md
       - Components: reference/api_components.md
       - All plans: reference/plans.md
       - Papers: reference/papers.md
-      - Command line: reference/command_line.md
-      - The host's port: reference/port.md
       - Recipes: reference/recipes.md
       - Files and limits: reference/files.md
       - Data of the fine-tuning recipes: reference/finetune_data.md
@@ -224,39 +274,6 @@ nav:
       - Engines without Lightning: reference/engines.md
       - Refused combinations: reference/refusals.md
       - Compatibility with DDP: reference/works_as_with_ddp.md
+      - Upgrading: guides/upgrading.md
       - Earlier names: reference/earlier_names.md
       - Coming from other libraries: reference/coming_from.md
-  - Measurements:
-      - Overview: measurements/index.md
-      - Slow links: measurements/slow_links.md
-      - Hosted runs: measurements/hosted.md
-      - Fixed ranks through a host: measurements/relay.md
-      - Large models on a home link: measurements/large_models.md
-      - TRL behind a slow link: measurements/other_loops.md
-      - Local updates: measurements/local_updates.md
-      - Compressed gradients: measurements/compression.md
-      - Speed of compressors: measurements/compressor_speed.md
-      - Memory and checkpoints: measurements/memory.md
-      - Gossip: measurements/gossip.md
-      - Slow and failing ranks: measurements/failures.md
-      - Sharding and pipelines: measurements/model_parallel.md
-      - Experts and degrees of sharding: measurements/experts.md
-      - Recipes for your own data: measurements/finetuning.md
-      - Large inputs: measurements/inputs.md
-      - Recipes: measurements/recipes.md
-      - Planner: measurements/planner.md
-      - Shared bucket: measurements/shared_bucket.md
-      - The host's port: measurements/port.md
-      - Privacy: measurements/privacy.md
-      - GPUs: measurements/gpu.md
-      - Single papers:
-          - Time of inference: measurements/inference.md
-          - Low-rank models: measurements/lowrank.md
-          - Forward passes only: measurements/forward_only.md
-          - Bilevel and min-max: measurements/bilevel.md
-          - Learned messages: measurements/messages.md
-          - Corrections and tuning: measurements/corrections.md
-          - Measures, networks, objectives: measurements/measures.md
-          - Graphs: measurements/graphs.md
-          - Other ways to learn: measurements/other_learning.md
-      - Claims of the papers: claims.md

@@ -79,7 +79,7 @@ def filled(page: Path, result: Result) -> str:
 
 <small>One run of `{result["command"]}` on {result["cores"]} CPU cores, with the sources of Python {result["python"]} as text. \
 {found.conditions().replace("slow_link", "`slow_link`")} \
-[Measurements]({measured}) has other models, and times behind emulated links.</small>
+[Measurements]({measured}) has other models.</small>
 
 """
     return MARKED.sub(lambda _: block, page.read_text())

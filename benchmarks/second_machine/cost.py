@@ -1,6 +1,6 @@
 """What the rounds of ``slow_link`` cost a model of 100 million parameters: ``python -m benchmarks.second_machine.cost``.
 
-Two simulated ranks run the rounds alone, under the present rule and under streaming DiLoCo's. Times are those of the processor.
+Two simulated ranks run the rounds alone. Times are those of the processor.
 A step of 16,384 tokens would take minutes, so its time is 32 times that of a forward and backward pass over 512.
 """
 
@@ -20,7 +20,6 @@ from benchmarks.second_machine.runs import apart
 from recipes.llm import ByteGPT
 
 ROUND, TOKENS, CONTEXT = 8, 16_384, 512
-RULES = {"`slow_link()`": {}, "`slow_link(outer_lr=0.7)`": {"outer_lr": 0.7}}
 
 
 def _model() -> torch.nn.Module:
@@ -37,12 +36,12 @@ def step_seconds() -> float:
     return min(spans) * TOKENS / CONTEXT
 
 
-def rounds(options: dict[str, float]) -> tuple[float, float, float]:
+def rounds() -> tuple[float, float, float]:
     """Return a rank's seconds a round, and its peak memory and saved state in copies of the weights."""
     weights = dict(_model().named_parameters())
     size, before = sum(weight.nbytes for weight in weights.values()), forks.resident("VmRSS")
     forks.reset_peak()
-    run = dopt.Simulation(dopt.plans.slow_link(**options), 2, lambda _: weights, lambda *_: None, torch.optim.Adam)
+    run = dopt.Simulation(dopt.plans.slow_link(), 2, lambda _: weights, lambda *_: None, torch.optim.Adam)
     for _ in range(2):  # the second round has all state
         for weight in (weight for replica in run.replicas for weight in replica.values()):
             weight.data.add_(torch.randn_like(weight), alpha=1e-3)
@@ -57,10 +56,9 @@ def rounds(options: dict[str, float]) -> tuple[float, float, float]:
 
 def main() -> None:
     torch.set_num_threads(1)
-    steps, rows = ROUND * apart(step_seconds), []
-    for rule, options in RULES.items():
-        seconds, peak, saved = apart(rounds, options)
-        rows.append([rule, f"{seconds:.1f}", f"{seconds / steps:.2%}", f"{peak:.1f}", f"{saved:.1f}"])
+    steps = ROUND * apart(step_seconds)
+    seconds, peak, saved = apart(rounds)
+    rows = [["`slow_link()`", f"{seconds:.1f}", f"{seconds / steps:.2%}", f"{peak:.1f}", f"{saved:.1f}"]]
     columns = ["plan", "seconds a round", "against the round's steps", "peak memory", "state in a checkpoint"]
     table = tables.Table(columns, rows, "python -m benchmarks.second_machine.cost", "one core", "one round")
     (tables.RESULTS / "slow_link_cost.json").write_text(json.dumps(asdict(table), indent=1) + "\n")

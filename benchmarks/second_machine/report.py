@@ -11,7 +11,7 @@ from benchmarks.second_machine.jobs import JOBS
 from benchmarks.tables import RESULTS, Table
 from lightning_dopt.sync.ladder import Rung
 
-ROWS = ["gpt", "small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
+ROWS = ["small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
 ROWS += ["ratings", "light_decay", "regression", "denoiser", "clicks", "forecast", "long_memory"]
 ROWS += ["long_gpt", "pythia", "lora", "vit", "corpora", "graphs", "segments", "words"]
 COMMAND = "python -m benchmarks.second_machine"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from matplotlib.figure import Figure
 
-from benchmarks import slow_link, tables
-from benchmarks.support import whole_runs
+from benchmarks import tables
 
 IMAGES = tables.DOCS / "images"
 ORANGE, BLUE = "#d9902f", "#1b6ca8"
@@ -36,7 +35,6 @@ def heterogeneity() -> Figure:
 
 def main() -> None:
     heterogeneity().savefig(IMAGES / "heterogeneity.png", dpi=130)
-    slow_link.picture(whole_runs.read(slow_link.RESULTS)).savefig(slow_link.PICTURE, dpi=130)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 # Fine-tune a model of transformers to classify your texts or pairs of texts, whole or with LoRA.
 # Command:   dopt fit -c llm/classify --model.name distilbert/distilbert-base-uncased --data.path reviews.csv
-# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --name NAME starts another one
-# Export:    dopt export runs/llm_classify/checkpoints/last.ckpt my_model
+# Machines:  put `dopt host --` before the command on one machine, and `dopt join INVITATION --` on the others
+# Stopped:   the same command continues the run
+# New run:   add --name NAME, and give `dopt host` and `dopt join` a new --dir
+# Export:    dopt export runs/llm_classify my_model; after a hosted run: dopt export dopt_run my_model
 # Hardware:  all GPUs of the machine, or its CPU
 # Expected:  val/loss falls, and val/acc and val/f1 rise
 

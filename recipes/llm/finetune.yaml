@@ -1,9 +1,10 @@
 # Fine-tune a causal language model on your texts or chats, whole or with LoRA.
 # Command:   dopt fit -c llm/finetune --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
 #            (in a clone also: dopt fit -c recipes/llm/finetune.yaml)
-# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --name NAME starts another one
-# Export:    dopt export runs/llm_finetune/checkpoints/last.ckpt my_model
+# Machines:  put `dopt host --` before the command on one machine, and `dopt join INVITATION --` on the others
+# Stopped:   the same command continues the run
+# New run:   add --name NAME, and give `dopt host` and `dopt join` a new --dir
+# Export:    dopt export runs/llm_finetune my_model; after a hosted run: dopt export dopt_run my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
 # Expected:  val/loss falls, and the samples at the end answer in the style of the data
 

@@ -1,8 +1,9 @@
 # Pre-train the architecture of a causal language model from random weights, on your texts.
 # Command:   dopt fit -c llm/pretrain --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path texts --model.tokens 2B
-# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run, also with more --model.tokens; --name NAME starts another one
-# Export:    dopt export runs/llm_pretrain/checkpoints/last.ckpt my_model
+# Machines:  put `dopt host --` before the command on one machine, and `dopt join INVITATION --` on the others
+# Stopped:   the same command continues the run, also with more --model.tokens
+# New run:   add --name NAME, and give `dopt host` and `dopt join` a new --dir
+# Export:    dopt export runs/llm_pretrain my_model; after a hosted run: dopt export dopt_run my_model
 # Hardware:  all GPUs of the machine; on a CPU add --model.layers 2 --model.width 128 --data.context 128 --model.tokens 1M
 # Expected:  val/loss falls from the logarithm of the vocabulary, and once more in the last fifth of the run
 

@@ -1,7 +1,7 @@
 # Fine-tune LoRA adapters with differential privacy: no rank and no reader of the model learns much about one example.
 # Command:   dopt fit -c llm/private --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
-#            (needs the extra finetune, and pip install opacus)
-# Two ranks: as with llm/finetune; each machine names its own --data.path
+#            (needs the extras finetune and privacy)
+# Machines:  a cluster (docs/guides/clusters.md), since a hosted run refuses privacy; each names its own --data.path
 # Budget:    the noise is chosen so that the steps of the run spend max_epsilon; delta must be below 1 / examples
 # Export:    dopt export runs/llm_private/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes

@@ -1,8 +1,8 @@
-# The method to take over a slow link: isotropic changes in a few bits, in rounds that fit the link.
+# The method to take over a slow link: weight changes in a few bits, in rounds that fit the link.
 # Command:   dopt fit -c recipes/llm/slow_link.yaml
 # Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
 # Wall clock: about 1 min
-# Expected:  val/loss about 1.74, comm/total_bytes about 25 MB; both depend on the rounds that it takes
+# Expected:  val/loss falls below 2; it depends on the rounds, which adapt to the link and the processor
 
 seed_everything: 0
 trainer:

@@ -1,8 +1,9 @@
 # Fine-tune a pretrained timm model on your images, in one subfolder for each class.
 # Command:   dopt fit -c vision/finetune --model.name resnet18.a1_in1k --data.path photos
-# Two ranks: --trainer.devices 2 on one machine; --trainer.num_nodes 2 on two, with MASTER_ADDR, MASTER_PORT and NODE_RANK
-# Stopped:   the same command continues the run; --name NAME starts another one
-# Export:    dopt export runs/vision_finetune/checkpoints/last.ckpt my_model
+# Machines:  put `dopt host --` before the command on one machine, and `dopt join INVITATION --` on the others
+# Stopped:   the same command continues the run
+# New run:   add --name NAME, and give `dopt host` and `dopt join` a new --dir
+# Export:    dopt export runs/vision_finetune my_model; after a hosted run: dopt export dopt_run my_model
 # Hardware:  all GPUs of the machine, or its CPU
 # Expected:  val/loss falls and val/acc rises from epoch to epoch
 

@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.support import tiny_lm
 from tests.support.forked import Forked
@@ -27,12 +28,15 @@ ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 CONFIG = ROOT / "docs" / "guides" / "add_to_project.md"
 """Its first YAML block is the ``config.yaml`` of all pages."""
+HOSTED = ROOT / "docs" / "guides" / "hosted_scripts.md"
+"""Its first Python block is the ``train.py`` of a hosted run."""
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
-PAGES = [page for page in [README, *sorted(ROOT.glob("docs/guides/*.md"))] if BLOCK.search(page.read_text())]
+GUIDES = [README, *sorted(ROOT.glob("docs/guides/*.md")), ROOT / "docs/methods/failures.md"]
+PAGES = [page for page in GUIDES if BLOCK.search(page.read_text())]
 DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
 PROGRAMS = {"dopt": DOPT, "python": [sys.executable], "torchrun": [sys.executable, "-m", "torch.distributed.run"]}
-ELSEWHERE = ("pip", "make", "srun")
-"""CI installs and makes; SLURM's environment has tests of its own."""
+ELSEWHERE = ("git", ".", "pip", "make")
+"""CI clones, installs and makes."""
 NEW_INTERPRETERS = (["dopt", "workers"], ["dopt", "slow"], ["python", "-W"])
 """Their processes cannot be forks."""
 WITH_FULL = (*NEW_INTERPRETERS, ["dopt", "audit"])
@@ -74,6 +78,8 @@ def prepare(text):
 
 def script(line):
     """Return the ``train.py`` that the text next to a command describes."""
+    if line.startswith(("dopt host", "dopt join")):
+        return re.search(r"```python no-run\n(.*?)```", HOSTED.read_text(), re.DOTALL)[1]
     if "workers" in line:
         return SCRIPT.format("devices=1, strategy=lightning_dopt.ElasticStrategy(lightning_dopt.plans.diloco(2))")
     nodes = 2 if re.search("NODE_RANK|--nnodes=2", line) else 1
@@ -183,8 +189,6 @@ def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
     blocks = BLOCK.findall(page.read_text())
     text = "".join(blocks)
     prepare(text)
-    if "runs/llm_finetune" in text and "dopt fit" not in text:
-        run([(["dopt", "fit", "-c", "llm/finetune"], dict(os.environ))])
     for block in blocks:
         if "--model.quantize" in block and QUANTIZES.args[0]:  # refused with this transformers; see `make oldest-qlora`
             continue
@@ -192,6 +196,14 @@ def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
             shutil.rmtree("runs", ignore_errors=True)
         for job in jobs(block):
             run(job)
+    if page == HOSTED:
+        check_the_complete_script()
+
+
+def check_the_complete_script():
+    torch.testing.assert_close(torch.load("final.pt"), torch.load("other/final.pt"), rtol=0, atol=0)
+    host, other = (float(re.search(r"best loss (\S+)", Path(log).read_text())[1]) for log in ("log0", "log1"))
+    assert host == other < 0.5  # guessing gives 1.39
 
 
 def test_a_recipe_that_is_copied_is_the_one_that_runs():

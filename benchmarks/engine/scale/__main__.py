@@ -7,10 +7,6 @@ forecasts   the memory that `dopt describe` forecasts for each named method, and
 loss        the loss of a small GPT with state in bfloat16 or divided inside sites
 default     device memory and bytes of slow_link without options when memory is short
 precision   the loss of a fine-tune with weights in bfloat16, and with the compressed final mean
-frontier    whole runs of four ranks behind 1 Mbit/s, from the start to the exported model
-trained     the same from weights that DDP has trained before
-paced       the same with steps that wait as if for an accelerator, so that the cores do not bound them
-link        the bytes and the time of these runs on the virtual clock
 
 Results are merged into docs/_data/results/scale.json, from which `python -m benchmarks.tables` draws the tables.
 """
@@ -20,7 +16,6 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -102,53 +97,14 @@ def precision(args: argparse.Namespace) -> Results:
         yield case, measure(case)
 
 
-def frontier(args: argparse.Namespace) -> Results:
-    from benchmarks.engine.scale.frontier import METHODS, measure
-
-    for method in args.methods or METHODS:
-        yield method, measure(method, args.steps)
-
-
-def trained(args: argparse.Namespace) -> Results:
-    from benchmarks.engine.scale.frontier import measure, pretrain
-
-    with tempfile.TemporaryDirectory() as folder:
-        start = Path(folder, "start.pt")
-        yield "start", pretrain(3 * args.steps // 2, start)
-        for method in args.methods or ("alone", "ddp", "sparse", "two_bits", "two_bits_plain"):
-            yield method, measure(method, args.steps, start=start)
-
-
-def paced(args: argparse.Namespace) -> Results:
-    from benchmarks.engine.scale.frontier import PAUSE, measure
-
-    pause = args.pause or PAUSE
-    for method in args.methods or ("alone", "two_bits", "sparse"):
-        found = measure(method, args.steps, pause)
-        yield f"{pause}/{method}", {name: value for name, value in found.items() if name != "loss"}
-
-
-def link(args: argparse.Namespace) -> Results:
-    from benchmarks.engine.scale.frontier import computed
-
-    for method in args.methods or ("two_bits", "last_round", "final_mean", "diloco"):
-        for steps in (args.steps, 5 * args.steps):
-            yield f"{method}/{steps}", computed(method, steps)
-
-
 def main() -> None:
-    parts = {
-        part.__name__: part
-        for part in (cost, background, device, forecasts, loss, default, precision, frontier, trained, paced, link)
-    }
+    parts = {part.__name__: part for part in (cost, background, device, forecasts, loss, default, precision)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=list(parts))
     parser.add_argument("--methods", nargs="+", help="by default all of the part")
     parser.add_argument("--size", default="10", help="millions of parameters, or 'small' for 2,000 small tensors")
     parser.add_argument("--no-saves", action="store_true", help="cost: leave out saving and resuming")
-    parser.add_argument("--accelerator", default="far", help="device: 'cuda' needs two GPUs; 'far' is pretended")
-    parser.add_argument("--steps", type=int, default=400, help="frontier, trained, paced, link: optimizer steps")
-    parser.add_argument("--pause", type=float, help="paced: seconds that a step waits; by default 0.11")
+    parser.add_argument("--accelerator", default="far", help="device: 'cuda' needs two GPUs; 'far' is the mock GPU")
     parser.add_argument("--json", type=Path, default=RESULTS, help="another file of results")
     args = parser.parse_args()
     for name, result in parts[args.part](args):

@@ -29,17 +29,6 @@ NAMES = {
     "demo": "DeMo, SGD",
     "dgc": "DGC in its first phase, SGD",
 }
-RUNS = {
-    "alone": "no communication, no limit",
-    "ddp": "DDP, no limit",
-    "sparse": "sparse, rounds of 10",
-    "two_bits": "two bits, rounds of 48",
-    "two_bits_plain": "two bits, rounds of 40, no momentum",
-    "two_bits_32": "two bits, rounds of 32",
-    "last_round": "four bits, rounds of 50",
-    "final_mean": "four bits, rounds of 50, final mean",
-    "torchft": "torchft's DiLoCo",
-}
 OPTIONS = {
     "slow_link": ("streaming DiLoCo, four bits", '`state_dtype="bfloat16"`'),
     "sparseloco": ("`sparseloco(10)`", '`state_dtype="bfloat16"`'),
@@ -58,36 +47,13 @@ def _cell(value: float | None, digits: int = 1) -> str | None:
     return None if value is None else f"{value:.{digits}f}"
 
 
-def _cost(size: str) -> Table:
-    results = _part(f"cost/{size}")
-    figures = ["training", "validating", "saving", "resuming", "disk", "save_wall_s"]
-    figures = [name for name in figures if "saving" in results["none"] or name == "training"]
-    rows = [
-        [NAMES[method], *(_cell(results[method].get(name)) for name in figures), _cell(results[method]["extra"], 0)]
-        for method in NAMES
-        if method in results
-    ]
-    heads = {"training": "memory", "disk": "checkpoint", "save_wall_s": "seconds to save"}
-    columns = ["method", *(heads.get(name, name) for name in figures), "extra"]
-    command = f"{COMMAND} cost --size {size}" + ("" if "disk" in figures else " --no-saves")
-    return Table(
-        columns, rows, command, MACHINE, "one run each, the median of five rounds; times vary by about a third"
-    )
-
-
-def cost_100() -> Table:
-    """At 100 million parameters."""
-    return _cost("100")
-
-
-def cost_10() -> Table:
-    """At 10 million parameters."""
-    return _cost("10")
-
-
-def cost_small() -> Table:
-    """With 2,000 small tensors."""
-    return _cost("small")
+def cost() -> Table:
+    """Resident memory and checkpoints at 10 million parameters."""
+    results = _part("cost/10")
+    figures = ["training", "validating", "saving", "resuming", "disk"]
+    rows = [[NAMES[m], *(_cell(results[m][name]) for name in figures)] for m in NAMES if m in results]
+    columns = ["method", "memory", "validating", "saving", "resuming", "checkpoint"]
+    return Table(columns, rows, f"{COMMAND} cost --size 10", MACHINE, "one run each")
 
 
 def background() -> Table:
@@ -108,7 +74,7 @@ def device() -> Table:
     ]
     columns = ["method", "on the device", "with `offload=True`", "then on the host"]
     command = f"{COMMAND} device --size {results['none']['size']}"
-    return Table(columns, rows, command, "the tests' pretended GPU", "none, the bytes are counted")
+    return Table(columns, rows, command, "the tests' mock GPU", "none, the bytes are counted")
 
 
 def default() -> Table:
@@ -184,51 +150,3 @@ def loss() -> Table:
         if method in results
     ]
     return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "one seed")
-
-
-def link() -> Table:
-    """The runs behind 1 Mbit/s on the virtual clock."""
-    rows = []
-    for name, result in sorted(_part("link").items(), key=lambda item: (item[1]["alone"], item[1]["seconds"])):
-        method, steps = name.split("/")
-        figures = (
-            _cell(result["sent"] / 1e6),
-            _cell(result["seconds"], 0),
-            _cell(result["seconds"] / result["alone"], 2),
-        )
-        rows.append([RUNS.get(method, "DiLoCo in float32"), steps, *figures])
-    columns = ["method", "steps", "MB per rank", "seconds", "times the run without communication"]
-    return Table(columns, rows, f"{COMMAND} link", "none, the figures are computed", "none")
-
-
-def _runs(part: str, loss: bool, spread: str = "one run each") -> Table:
-    results, rows = _part(part), []
-    for method in (method for method in RUNS if method in results):
-        result = results[method]
-        megabytes = None if result["sent"] is None else result["sent"] / 1e6
-        times = _cell(result["seconds"], 0), _cell(result["seconds"] / results["alone"]["seconds"], 2)
-        rows.append([RUNS[method], *[_cell(result.get("loss"), 3)] * loss, _cell(megabytes), *times])
-    columns = ["method", *["final loss"] * loss, "MB sent by rank 0", "seconds", "times the run without communication"]
-    return Table(columns, rows, f"{COMMAND} {part.replace('/', ' --pause ')}", MACHINE, spread)
-
-
-def frontier() -> Table:
-    """Whole runs behind 1 Mbit/s."""
-    return _runs("frontier", loss=True)
-
-
-def trained() -> Table:
-    """The same from trained weights."""
-    repeated = {method: result["runs"] for method, result in _part("trained").items() if "runs" in result}
-    ranges = [f"{RUNS[m]}: the median of {len(t)}, from {min(t):.0f} to {max(t):.0f} s" for m, t in repeated.items()]
-    return _runs("trained", loss=True, spread="; ".join(["one run each", *ranges]))
-
-
-def paced() -> Table:
-    """The same with steps that wait."""
-    return _runs("paced/0.11", loss=False)
-
-
-def paced_longer() -> Table:
-    """The same with steps as long as those of the real runs."""
-    return _runs("paced/0.2", loss=False)

@@ -10,7 +10,6 @@ from pathlib import Path
 from benchmarks.tables import RESULTS, Table
 
 PARTS = {
-    "finetune": "2 cores, other work at low priority; SeaweedFS 4.18",
     "chaos": "2 cores, other work at low priority; SeaweedFS 4.18",
     "many": "the virtual clock",
     "kills": "the virtual clock",
@@ -25,14 +24,14 @@ PARTS = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="+", choices=list(PARTS))
-    parser.add_argument("--text", type=Path, help="for finetune and hostile: Tiny Shakespeare's input.txt")
+    parser.add_argument("--text", type=Path, help="for hostile: Tiny Shakespeare's input.txt")
     given, file = parser.parse_args(), RESULTS / "shared_bucket.json"
     for part in given.parts:
-        reads = part in ("finetune", "hostile")
+        reads = part == "hostile"
         if reads and given.text is None:
             parser.error(f"{part} needs --text")
-        module = import_module(f"benchmarks.strategies.sites.{part if part in ('finetune', 'memory') else 'protocol'}")
-        found = getattr(module, "measure" if part == "finetune" else part)(*[given.text] * reads)
+        module = import_module(f"benchmarks.strategies.sites.{part if part == 'memory' else 'protocol'}")
+        found = getattr(module, part)(*[given.text] * reads)
         found |= {
             "command": f"python -m benchmarks.strategies.sites {part}{' --text input.txt' * reads}",
             "hardware": PARTS[part],
