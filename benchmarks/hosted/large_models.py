@@ -93,7 +93,7 @@ def restart(folder: Path) -> float:
 
 def store(name: str, columns: list[str], rows: list[list[str]], spread: str, options: str = "") -> None:
     """Print the table of the benchmark with this name, and write it for the manual."""
-    command = f"python -m benchmarks.hosted.{name} {options}".strip()
+    command = f"python -m {__package__}.{name} {options}".strip()
     table = tables.Table(columns, rows, command, "a virtual clock with ideal links", spread)
     (tables.RESULTS / f"hosted_{name}.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
     print(table.markdown())
