@@ -121,8 +121,9 @@ $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 oldest: oldest-qlora  ## the suite on the oldest versions that pyproject.toml claims
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -m "not pretrained" $(PARALLEL)
 
-oldest-slice: oldest-qlora  ## a slice of it
-	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(SLICE)
+oldest-slice: $(STAMP) oldest-qlora  ## a slice of it, and a hosted run between the oldest torch and the newest
+	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(SLICE) $(call files,relayed)
+	OTHER_PYTHON=$(OLDEST)/bin/python OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q $(call files,fixed_ranks) -k different_versions
 
 oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the rest
 	PYTHONPATH=$(abspath $(OLDEST))/quantize OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q --all-extras \

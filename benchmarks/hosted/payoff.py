@@ -1,6 +1,6 @@
 """Does a second machine pay off with long rounds, and with different data? It takes about ten minutes on one core.
 
-The jobs and ``DOPT_BENCHMARK_DATA`` are those of ``benchmarks.second_machine``. The machines are real, and their clock is simulated.
+The jobs and ``DOPT_BENCHMARK_DATA`` are those of ``benchmarks.second_machine``. The clock and the link are simulated.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ def hosted(job: Job, slower: Sequence[float], rung: Rung | None = None, **rule: 
     """Train at a host, with other machines that are slower by these factors."""
     options = rung.options if rung else {}
     plan = partial(dopt.plans.slow_link, outer=BoundedNesterov(**rule), **options)
-    with mock.patch.object(dopt.plans, "slow_link", plan):
+    # Given rounds stand for a link that carries them in time, whatever the size of the model.
+    mbit = runs.MBIT if job.model is GPT.model else 10_000
+    with mock.patch.object(dopt.plans, "slow_link", plan), mock.patch.object(runs, "MBIT", mbit):
         found = runs.train(job, [runs.Machine(factor) for factor in slower], job.rate, 0)
     print(job.title, job.steps, slower, rung, rule, found, flush=True)
     return found
@@ -83,11 +85,13 @@ def pretrained() -> tables.Table:
 def data() -> tables.Table:
     """Give each machine other data."""
     rows = []
-    for job in (replace(JOBS["non_iid"], steps=900), JOBS["corpora"]):
+    vit = replace(JOBS["vit"], title="a small ViT, five classes a rank", steps=600, sorted_by_target=True)
+    rules = ({"control_variates": False}, {}, {"control_variates": True, "corrected": ["*"]})
+    for job in (replace(JOBS["non_iid"], steps=900), vit, JOBS["corpora"]):
         losses = [simulated(job, "ddp", 2, job.rate, 0, RUNGS[0])]
-        losses += [hosted(job, [1], RUNGS[0], control_variates=wish)["loss"] for wish in (False, "auto", True)]
+        losses += [hosted(job, [1], RUNGS[0], **rule)["loss"] for rule in rules]
         rows.append([job.title, job.steps, *(f"{loss:.3f}" for loss in losses)])
-    columns = ["job", "steps", "DDP", "`control_variates=False`", "the default", "`control_variates=True`"]
+    columns = ["job", "steps", "DDP", "`control_variates=False`", "the default", "in all layers, from the start"]
     return tables.Table(columns, rows, f"{COMMAND} data", HARDWARE, "one run each")
 
 

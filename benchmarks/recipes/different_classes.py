@@ -26,8 +26,6 @@ ROUNDS = {"sync_every": 8, "fragments": 4, "overlap": 2}
 """The first setting of ``slow_link``, fixed so that the result does not depend on times."""
 CASES = [
     ("`slow_link`", partial(SlowLinkStrategy, **ROUNDS), None),
-    ("`slow_link` with `outer_lr=0.7`", partial(SlowLinkStrategy, **ROUNDS, outer_lr=0.7), None),
-    ("`slow_link` with `sync_every=2`", partial(SlowLinkStrategy, sync_every=2), None),
     ("DDP", DDPStrategy, None),
     ("DDP", DDPStrategy, False),
 ]

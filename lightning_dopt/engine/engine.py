@@ -242,7 +242,7 @@ class Engine(EngineState):
         for turn, lane in enumerate(lanes_of(of_parameters(self.runners))):
             # The devices of a single machine have one message, which is the mean.
             site_size = lane.sync.topology.site_size or 1
-            if variates.fields_in(lane.lane.fields) and site_size < self.world.size:
+            if variates.watched_in(lane.lane.fields) and site_size < self.world.size:
                 parts = site_size if lane.equal_in_site else 1
                 lane.variates = LaneVariates(variates, lane.lane, self.world, turn, parts)
 

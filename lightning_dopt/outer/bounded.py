@@ -74,7 +74,9 @@ class BoundedNesterov(Nesterov):
         own_gain: With Adam, the gain of a replica's own outer steps; ``None`` takes none. They need 2 bytes for each weight.
         own_from: The shortest round, in steps, that has own outer steps.
         control_variates: Whether each replica corrects its gradients for the difference between its data and those of the
-            others, with 4 bytes for each weight. ``"auto"`` begins with that once the messages show such a difference.
+            others, with 4 bytes for each corrected weight. ``"auto"`` begins once the messages show such a difference.
+        corrected: Patterns of the names of the parameters with control variates. ``None`` means the output layer, or all of a
+            network with at most three linear layers. Variates in the hidden layers of a deep network can ruin it.
 
     Raises:
         ValueError: an option out of range.
@@ -100,6 +102,7 @@ class BoundedNesterov(Nesterov):
     own_gain: float | None = 2.0
     own_from: int = 16
     control_variates: bool | Literal["auto"] = "auto"
+    corrected: list[str] | None = None
 
     # ------------------------------------------------------------------ on each replica
 
@@ -245,6 +248,8 @@ class BoundedNesterov(Nesterov):
             check_float(owner, "own_gain", self.own_gain, 0.0, open_low=True)
         if self.control_variates not in (True, False, "auto"):
             raise RefusalError(f"{owner}(control_variates={self.control_variates!r}): must be True, False or 'auto'")
+        if isinstance(self.corrected, str):
+            raise RefusalError(f"{owner}(corrected={self.corrected!r}): must be a list of patterns")
         if self.inner is not None:
             check_choice(owner, "inner", self.inner, get_args(Inner))
         for role in (self.roles or {}).values():

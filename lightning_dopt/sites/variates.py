@@ -98,7 +98,7 @@ class SiteVariates:
     def before_send(self, offer: Offer, fragments: list[FlatFragment]) -> Offer:
         """Prepare to keep the message of an offer, and return the offer with what it says of the variates."""
         variates = self.variates
-        fragment = next((each for each in fragments if variates.fields_in(each.fields)), None)
+        fragment = next((each for each in fragments if variates.watched_in(each.fields)), None)
         if fragment is None:
             return offer
         fields = variates.fields_in(fragment.fields)
@@ -106,8 +106,10 @@ class SiteVariates:
             variates.switch_on()
         if not variates.is_on:
             if fragment not in self._places:
-                self._places[fragment] = places_in(fields)
+                self._places[fragment] = places_in(variates.watched_in(fragment.fields))
             self._sent[fragment] = SentMessage(fragment, self._places[fragment], None)
+            return offer
+        if not fields:
             return offer
         standing = self._standing(fragment)
         # The first report may have seen no gradient.

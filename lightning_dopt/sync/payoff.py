@@ -9,7 +9,7 @@ _MACHINES_EXPONENT = 0.6
 """Two equal machines are about 1.5 times as fast as one."""
 _FREE_STEPS = 32
 """Rounds up to this length cost little."""
-_LENGTH_EXPONENT = 0.4
+_LENGTH_EXPONENT = 0.5
 _MARGIN = 0.95
 """Estimates above this are too near to 1 for a warning."""
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import lightning_dopt as dopt
-from lightning_dopt.engine.variates import scales
+from lightning_dopt.engine.variates import layers, scales
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.outer.newton_schulz import make_isotropic
-from lightning_dopt.outer.shaping import Sender
+from lightning_dopt.outer.shaping import Message, Sender
 from tests.support.own_data import SHAPES, adam, error, gradients, imbalance, plan, simulation, start
 
 
@@ -78,7 +78,7 @@ def test_a_gradient_scaler_changes_nothing(fused):
     def train(enabled):
         weight = torch.nn.Parameter(torch.zeros(4, 4))
         optimizer = adam([weight], fused=fused)
-        variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True)
+        variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True, patterns=["w"])
         variates.switch_on()
         variates.variate("w").fill_(3.0)
         scaler = torch.amp.GradScaler("cpu", enabled=enabled)
@@ -106,7 +106,7 @@ def test_the_scales_are_of_the_gradients_that_a_wrapper_has_made_private():
 
     weight = torch.nn.Parameter(torch.zeros(4, 4))
     optimizer = Private(adam([weight]))
-    variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True)
+    variates = ControlVariates({"w": weight}, [optimizer], Sender(), is_forced=True, patterns=["w"])
     variates.switch_on()
     weight.grad = torch.rand(4, 4)
     optimizer.step()
@@ -147,3 +147,27 @@ def test_own_steps_follow_their_formula_until_a_fragment_leaves():
 
 def test_short_rounds_have_no_own_steps():
     assert equal(simulation(plan()).run(24).replicas[0], simulation(plan(own_gain=None)).run(24).replicas[0])
+
+
+@pytest.mark.parametrize(
+    ("dimensions", "roles", "expected"),
+    [
+        ({"a.weight": 2, "a.bias": 1, "b.weight": 2}, {}, ["a.weight", "a.bias", "b.weight"]),
+        ({"conv.weight": 4, "conv.bias": 1, "fc.weight": 2, "fc.bias": 1}, {}, ["fc.weight", "fc.bias"]),
+        ({"tied": 2, "a": 2, "b": 2, "c": 2}, {"tied": "head"}, ["tied"]),
+        ({"q.lora_A.weight": 2, "q.lora_B.weight": 2}, {}, []),
+    ],
+)
+def test_hidden_layers_of_deep_networks_get_no_variates(dimensions, roles, expected):
+    sender = Sender(shapes={name: torch.Size([2] * count) for name, count in dimensions.items()}, roles=roles)
+    assert layers.corrected(list(dimensions), sender, None) == expected
+
+
+@pytest.mark.parametrize(("first_edition", "ratio"), [(False, 2.8 / 1.7), (True, 1.0)])
+def test_adapters_begin_with_a_higher_gain(first_edition, ratio):
+    rule = dopt.outer.BoundedNesterov(bound=None, ramp=10**6)
+    changes = {"q.lora_A.weight": torch.ones(1), "q.weight": torch.ones(1)}
+    rule.shape(
+        changes, Sender("adam", first_edition=first_edition), Message(rule.build([torch.zeros(1)]), 8, False, True)
+    )
+    assert float(changes["q.lora_A.weight"] / changes["q.weight"]) == pytest.approx(ratio, rel=1e-4)

@@ -69,6 +69,15 @@ def test_after_a_death_the_others_begin_again(returns):
     assert imbalance(variates) < 1e-3
 
 
+def test_by_default_only_the_output_layer_has_them():
+    run = Run(dopt.plans.slow_link(), 160, tensors=start)
+    hosted = variates_after(machine(run, 0), machine(run, 1))
+    fixed = [engine.variates for engine in simulation(run.plan).run(160).engines]
+    for first, second in (hosted, fixed):
+        assert list(first.values) == ["layers.3.weight"]
+        torch.testing.assert_close(first.values["layers.3.weight"], -second.values["layers.3.weight"])
+
+
 def test_the_last_machine_has_none():
     run = Run(plan(control_variates=True), 120, tensors=start)
     dead, last = variates_after(machine(run, 1, dies_at=40), machine(run, 0))
@@ -122,7 +131,7 @@ def test_a_trainer_comes_near_ddp_on_hosted_machines_and_on_ranks(tmp_path):
         return error(module.state_dict())
 
     def corrected(machine):
-        return script(machine, strategy=dopt.SlowLinkStrategy(8))
+        return script(machine, strategy=dopt.SlowLinkStrategy(8, outer=plan().syncs[0].outer))
 
     reference = ddp(script, tmp_path / "ddp")[0].result
     uncorrected = error(simulation(plan(control_variates=False)).run(400).replicas[0])

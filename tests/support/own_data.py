@@ -28,7 +28,7 @@ def error(tensors, machines=2):
 
 
 def plan(steps=8, bits=4, within=1, **options):
-    outer = dopt.outer.BoundedNesterov(**options)
+    outer = dopt.outer.BoundedNesterov(corrected=["*"], **options)
     return dopt.plans.slow_link(steps, fragments=4, overlap=steps // 4, bits=bits, within=within, outer=outer)
 
 

@@ -33,7 +33,8 @@ class LaneVariates:
         self.parts = parts
         self.fields = variates.fields_in(lane.fields)
         self._device = lane.live.device
-        self._places = places_in(self.fields).to(self._device)
+        self._places = places_in(variates.watched_in(lane.fields)).to(self._device)
+        self._name = lane.fields[0].name
         self._sample: Tensor | None = None
         """The sample of the message in flight, if it left before the variates were switched on."""
         self._to_share: Tensor | None = None
@@ -51,6 +52,8 @@ class LaneVariates:
             variates.switch_on()
         self._sample = None if variates.is_on else message[self._places]
         self._has_arrived = self._shared is not None
+        if variates.is_on and not self.fields:
+            return False
         if self._has_arrived:
             return variates.is_on
         is_turn = round_ % REPORT_EVERY == self.turn % REPORT_EVERY
@@ -81,7 +84,7 @@ class LaneVariates:
         if own is not None and self._common is not None:
             variates.update(self.fields, own, mean, self._common)
         elif self._sample is not None and not variates.is_on:
-            variates.evidence.add(self.fields[0].name, self._sample, mean[self._places], steps)
+            variates.evidence.add(self._name, self._sample, mean[self._places], steps)
         self._sample = None
 
     def _take_shared(self) -> Comm[None]:

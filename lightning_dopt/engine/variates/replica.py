@@ -12,7 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_dopt.engine.inner import before_update
 from lightning_dopt.engine.placement import device_memory, fits
-from lightning_dopt.engine.variates import scales
+from lightning_dopt.engine.variates import layers, scales
 from lightning_dopt.engine.variates.evidence import SAMPLE, Evidence
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field
@@ -41,12 +41,19 @@ class ControlVariates:
         optimizers: The inner optimizers.
         sender: Tells the tables and the masked parameters, which get no variates.
         is_forced: Whether the user wants them without evidence.
+        patterns: The option ``corrected`` of the rule.
     """
 
     def __init__(
-        self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer], sender: Sender, is_forced: bool
+        self,
+        parameters: Mapping[str, Tensor],
+        optimizers: Sequence[Optimizer],
+        sender: Sender,
+        is_forced: bool,
+        patterns: Sequence[str] | None = None,
     ) -> None:
-        self.parameters = {name: p for name, p in parameters.items() if sender.role(name) != "table" and p.numel()}
+        self._watched = {name: p for name, p in parameters.items() if sender.role(name) != "table" and p.numel()}
+        self.parameters = {name: parameters[name] for name in layers.corrected(list(self._watched), sender, patterns)}
         self.is_forced = is_forced
         self.is_on = False
         self.on_host = False
@@ -74,26 +81,33 @@ class ControlVariates:
         Raises:
             ValueError: they are forced, and ruled out.
         """
-        wishes = {sync.outer.control_variates for sync in plan if isinstance(sync.outer, BoundedNesterov)}
-        if not wishes or False in wishes:
+        rule = next((sync.outer for sync in plan if isinstance(sync.outer, BoundedNesterov)), None)
+        if rule is None or not rule.control_variates:
             return None
+        is_forced = rule.control_variates != "auto"
+        variates = cls(parameters, optimizers, sender, is_forced, rule.corrected)
         if sender.first_edition:
             obstacle = "a run that an earlier release began"
         elif not optimizers:
             obstacle = "an Engine that was given no optimizers"
         elif plan.corrections:
             obstacle = "the plan's corrections"
-        is_forced = True in wishes
+        elif not variates.parameters:
+            obstacle = "a model that trains no linear output layer, unless corrected=[...] names other weights"
         if obstacle and is_forced:
             raise RefusalError(f"BoundedNesterov(control_variates=True) does not work with {obstacle}; leave it out")
-        variates = cls(parameters, optimizers, sender, is_forced)
-        if obstacle or (variates._numel < SAMPLE and not is_forced):
+        is_tiny = sum(p.numel() for p in variates._watched.values()) < SAMPLE
+        if obstacle or (is_tiny and not is_forced):
             return None
         return variates
 
     @property
     def _numel(self) -> int:
         return sum(p.numel() for p in self.parameters.values())
+
+    def watched_in(self, fields: Iterable[Field]) -> list[Field]:
+        """Return those tensors of a message that tell whether the data differ."""
+        return [field for field in fields if field.name in self._watched]
 
     def fields_in(self, fields: Iterable[Field]) -> list[Field]:
         """Return those tensors of a message that have variates."""
