@@ -98,11 +98,14 @@ def test_sites_take_the_own_steps_of_fixed_ranks():
         assert (seen[75][name] - expected).norm() < 0.01 * expected.norm()
 
 
-@pytest.mark.parametrize(("bytes_per_second", "warnings"), [(1e9, 0), (100, 2)])
+@pytest.mark.parametrize(("bytes_per_second", "warnings"), [(1e9, 0), (5e3, 2)])
 def test_a_run_that_cannot_pay_off_says_so_once(bytes_per_second, warnings):
-    run = Run(dopt.plans.slow_link(), 900 if warnings else 60, tensors=start, options={"min_sites": 2})
-    stores = [VirtualStore(run.bucket, up=bytes_per_second, latency=0.0) for _ in range(2)]
-    run_virtually(run.together(2, store=stores, seconds=[0.05] * 2))
+    def size(key, length):
+        return 1000 * length if key.startswith("data/") else 0
+
+    run = Run(dopt.plans.slow_link(), 500 if warnings else 60, tensors=start, options={"min_sites": 2})
+    stores = [VirtualStore(run.bucket, up=bytes_per_second, size=size) for _ in range(2)]
+    run_virtually(run.together(2, store=stores, seconds=[1.0] * 2))
     assert sum("than its fastest machine would alone" in line for line in run.warnings) == warnings, run.said
 
 

@@ -33,7 +33,8 @@ def places_in(fields: Sequence[Field]) -> Tensor:
     for field in fields:
         count = math.ceil(SAMPLE * field.numel / total)
         places.append(field.offset + torch.randint(field.numel, (count,), generator=generator, device="cpu"))
-    return torch.cat(places).unique()
+    distinct: Tensor = torch.unique(torch.cat(places))
+    return distinct
 
 
 class Evidence:
