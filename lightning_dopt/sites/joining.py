@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 FIRST_CONTACT = 20.0
 """Seconds for which the first request is repeated: a wrong address should not take the whole timeout."""
-MACHINE = "machine.json"
+ENTRY = "entry.json"
 """The object in a machine's own copy with what it has learned on entering the run."""
 
 
@@ -197,7 +197,7 @@ async def _open_copy(entry: RunEntry) -> dict[str, Any] | None:
     copy = Client(FolderStore(folder), 0.0, entry.client.warn)
     try:
         run = await open_run(copy, options.secret)
-        machine = json.loads(await copy.read(MACHINE) or b"{}")
+        machine = json.loads(await copy.read(ENTRY) or b"{}")
         if run is None or machine.get("name") != options.name or await copy.read(MODEL) is None:
             return None
     except OSError:  # loading the copy will name the damaged file

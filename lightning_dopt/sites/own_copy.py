@@ -28,7 +28,7 @@ from . import added, snapshots, states
 from .alone import Apart
 from .anchors import Anchor
 from .fragments import LARGEST, FlatFragment
-from .joining import MACHINE, RunEntry
+from .joining import ENTRY, RunEntry
 from .layout import Layout
 from .pretrained import Lookup, nothing
 from .snapshots import Blob
@@ -161,7 +161,7 @@ class OwnCopy:
         await self._copy([log.RUN, log.MODEL])
         machine = {"name": entry.options.name, "number": entry.number, "founder": entry.founder}
         try:
-            await self._client.write(MACHINE, to_json(machine))
+            await self._client.write(ENTRY, to_json(machine))
         except OSError as error:
             self._warn(error)
         client = self.entry.client
