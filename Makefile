@@ -22,7 +22,7 @@ quicker_starts = cp tests/support/rare_collections.pth "$(call packages,$(1))"
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora newest headline projects peers peers-env chaos clean
+.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora newest headline tables projects peers peers-env chaos clean
 
 install: $(STAMP)
 
@@ -38,6 +38,9 @@ run: $(STAMP)  ## time two hosted machines behind a slow link, and one machine, 
 
 headline: $(STAMP)  ## the same, and write its result into the README and the manual; needs a quiet machine
 	$(BIN)/python -m benchmarks.headline
+
+tables: $(STAMP)  ## measure all tables with a loss of slow_link again, after a change of its defaults
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.defaults
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile

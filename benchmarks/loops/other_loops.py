@@ -1,7 +1,7 @@
 """TRL's ``SFTTrainer`` with LoRA on distilgpt2: one machine, its own DDP, and ``attach_trainer`` behind a slow link.
 
 ``python -m benchmarks.loops.other_loops [RUN ...]`` takes about two minutes for each run on two cores, and merges the
-results into ``docs/_data/results/other_loops.json``. The table has times if ``alone`` and ``slow_link`` were last run together.
+results into ``docs/_data/results/other_loops.json``. The table has the bytes; losses and times are printed.
 ``DOPT_BENCHMARK_DATA`` names the folder with ``tinyshakespeare/input.txt``.
 """
 
@@ -127,41 +127,25 @@ def measure(name: str) -> Result:
         if name == "slow_link":
             again = _on_nodes("resumed", Path(folder))
             apart = float((again["weights"] - weights).abs().max())
-            found["resumed"] = {"first": again["first"], "loss": again["loss"], "apart": apart}
+            print("resumed", {"first": again["first"], "loss": again["loss"], "apart": apart})
     return found
 
 
-def table(runs: dict[str, Result], hardware: str | None) -> dict[str, Any]:
-    """Return the fields of the table; it has times only if the hardware is named."""
-    alone, ddp, ours = (runs[name] for name in RUNS)
-
-    def row(title: str, run: Result) -> list[str | None]:
-        more = None if run is ddp else f"{run['loss'] / ddp['loss'] - 1:+.2%}"
-        sent = [f"{run[key] / 1e6:.2f}" if run is ddp or run is ours else None for key in ("start", "sent")]
-        share = f"1/{ddp['sent'] / run['sent']:.1f}" if run is ours else None
-        timed = run is alone or run is ours
-        ms = f"{1e3 * run['seconds']:.0f} ({run['seconds'] / alone['seconds']:.2f})" if hardware and timed else None
-        return [title, f"{run['loss']:.4f}", more, *sent, share, *([ms] if hardware else [])]
-
-    columns = ["", "held-out loss", "against DDP", "MB sent before step 1", "MB sent from then on", "of DDP's"]
-    rows = [row(title, runs[name]) for name, title in RUNS.items()]
-    spread = f"one run each, of {STEPS} steps at a rate of {JOB.rate:g}"
-    if again := ours.get("resumed"):
-        rows.append(row(f"`slow_link`, resumed after step {again['first'] - 1}", again))
-        spread += f"; the resumed run's weights differ by at most {again['apart']:.1g}"
+def table(runs: dict[str, Result]) -> dict[str, Any]:
+    """Return the fields of the table of bytes."""
+    names = ("ddp", "slow_link")
     return {
-        "columns": [*columns, *(["ms a step (against one machine)"] if hardware else [])],
-        "rows": rows,
+        "columns": ["", "MB sent before step 1", "MB sent from then on"],
+        "rows": [[RUNS[name], *(f"{runs[name][key] / 1e6:.2f}" for key in ("start", "sent"))] for name in names],
         "command": "python -m benchmarks.loops.other_loops",
-        "hardware": hardware or "CPU",
-        "spread": spread,
+        "hardware": "CPU",
+        "spread": f"one run each, of {STEPS} steps",
     }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", nargs="*", metavar="RUN", default=list(RUNS), help=", ".join(RUNS))
-    parser.add_argument("--hardware", default="two CPU cores without other load", help="the machine and its load")
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.out:
@@ -173,8 +157,8 @@ def main() -> None:
     transformers.AutoTokenizer.from_pretrained(DISTILGPT2)
     found = {name: measure(name) for name in options.runs}
     runs = json.loads(RESULTS.read_text())["runs"] | found
-    fields = table(runs, options.hardware if {"alone", "slow_link"} <= set(found) else None)
-    kept = {name: {key: value for key, value in run.items() if key != "seconds"} for name, run in runs.items()}
+    fields = table(runs)
+    kept = {name: {key: run[key] for key in ("start", "sent")} for name, run in runs.items()}
     RESULTS.write_text(json.dumps(fields | {"runs": kept}, indent=1) + "\n")
     tables.write([tables.DOCS / "measurements" / "other_loops.md"])
     print(tables.table("other_loops").markdown())

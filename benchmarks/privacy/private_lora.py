@@ -6,7 +6,6 @@ Trains on the example chats with and without privacy, exports the adapters, and 
 from __future__ import annotations
 
 import csv
-import json
 import os
 import tempfile
 from pathlib import Path
@@ -19,7 +18,7 @@ from lightning_dopt.recipes.llm.finetune import TextData
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from torch.nn import functional
 
-from benchmarks.tables import RESULTS
+from benchmarks.tables import Table
 from lightning_dopt import cli
 
 MODEL, STEPS = "distilbert/distilgpt2", 16
@@ -73,7 +72,7 @@ def main() -> None:
         "columns": ["model", "logged epsilon", "loss on held-out chats"],
         "rows": rows,
     }
-    (RESULTS / "private_lora.json").write_text(json.dumps(table, indent=1) + "\n")
+    print(Table(**table).markdown())
 
 
 if __name__ == "__main__":

@@ -207,15 +207,13 @@ class _Logits(nn.Module):
         return self.model(input_ids=tokens, use_cache=False).logits
 
 
-def _distilgpt2(lora: int) -> nn.Module:
+def _distilgpt2() -> nn.Module:
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(DISTILGPT2, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
-    if lora:
-        config = LoraConfig(r=lora, lora_alpha=2 * lora, target_modules="all-linear", fan_in_fan_out=True)
-        model = get_peft_model(model, config)
-    return _Logits(model)
+    config = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True)
+    return _Logits(get_peft_model(model, config))
 
 
 def _pythia() -> nn.Module:
@@ -247,25 +245,21 @@ def _convnet() -> nn.Module:
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(256, 10))
 
 
-_GPT = functools.partial(ByteGPT, n_embd=144, context=64)
 _SMALL_GPT = functools.partial(ByteGPT, n_layer=2, n_head=2, n_embd=64, context=32)
-_SOURCES, _SHORT_SOURCES = functools.partial(_python_sources, 64), functools.partial(_python_sources, 32)
-_LORA, _WHOLE = functools.partial(_distilgpt2, 8), functools.partial(_distilgpt2, 0)
+_SHORT_SOURCES = functools.partial(_python_sources, 32)
 _LLAMA_TEXT, _PYTHIA_TEXT = (functools.partial(_shakespeare, tokenizer) for tokenizer in (SMOLLM, PYTHIA))
 
 JOBS = {
-    "gpt": Job("the GPT of `make run`", _GPT, _SOURCES, 8, 400, 3e-3),
-    "small_gpt": Job("a smaller GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
+    "small_gpt": Job("a two-layer GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
     "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=3),
-    "long_gpt": Job("the smaller GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
-    "lora": Job("distilgpt2 with LoRA, Shakespeare", _LORA, _shakespeare, 2, 64, 3e-3, unseen=True),
-    "whole": Job("distilgpt2, all weights, Shakespeare", _WHOLE, _shakespeare, 2, 48, 1e-4),
+    "long_gpt": Job("the two-layer GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
+    "lora": Job("distilgpt2 with LoRA, Shakespeare", _distilgpt2, _shakespeare, 2, 64, 3e-3, unseen=True),
     "llama": Job("a Llama of `llm/pretrain`", _llama, _LLAMA_TEXT, 3, 300, 6e-3, pretrains=True),
     "pythia": Job("Pythia-14M, all weights, Shakespeare", _pythia, _PYTHIA_TEXT, 2, 200, 2.5e-5, unseen=True),
     "vit": Job("a small ViT, CIFAR-10", _vit, _cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
     "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
-    "muon": Job("the smaller GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),
+    "muon": Job("the two-layer GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),
     "ratings": Job(
         "a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2, seeds=3
     ),

@@ -8,10 +8,10 @@ from statistics import mean
 from typing import NamedTuple
 
 from benchmarks.second_machine.jobs import JOBS
-from benchmarks.tables import RESULTS, Table
+from benchmarks.tables import RESULTS, Table, stored
 from lightning_dopt.sync.ladder import Rung
 
-ROWS = ["small_gpt", "resnet", "sgd", "non_iid", "muon", "whole", "llama", "small_gpt:4", "small_gpt:8"]
+ROWS = ["small_gpt", "resnet", "sgd", "non_iid", "muon", "llama", "small_gpt:4", "small_gpt:8"]
 ROWS += ["ratings", "light_decay", "regression", "denoiser", "clicks", "forecast", "long_memory"]
 ROWS += ["long_gpt", "pythia", "lora", "vit", "corpora", "graphs", "segments", "words"]
 COMMAND = "python -m benchmarks.second_machine"
@@ -79,9 +79,10 @@ def row_of(job: str, ranks: int) -> Row:
 
 def _jobs(unseen: bool) -> Table:
     rows: list[list[object]] = []
+    measured = {run.partition(",")[0] for run in stored("second_machine") if "slow_link" in run}
     for name in ROWS:
         job, _, count = name.partition(":")
-        if JOBS[job].unseen != unseen:
+        if JOBS[job].unseen != unseen or job not in measured:
             continue
         ranks = int(count or 2)
         row = row_of(job, ranks)

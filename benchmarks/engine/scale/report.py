@@ -105,23 +105,6 @@ def default() -> Table:
     return Table(columns, rows, command, "the tests' mock GPU", "none, the bytes are counted")
 
 
-def precision() -> Table:
-    """Losses with weights in bfloat16, and with the compressed final mean."""
-    columns = {
-        "start": "before",
-        "ddp": "DDP",
-        "signs": "signs",
-        "exact": "`slow_link`",
-        "compressed": "its mean in 3 bits",
-        "shared": "its shared model",
-    }
-    rows = [
-        [case.replace("_", ", "), *(_cell(found.get(name), 4) for name in columns)]
-        for case, found in _part("precision").items()
-    ]
-    return Table(["weights, learning rate", *columns.values()], rows, f"{COMMAND} precision", "CPU", "one seed")
-
-
 def forecasts() -> Table:
     """The methods with the least exact forecasts of memory."""
     results = _part("forecasts")

@@ -1,6 +1,6 @@
 """What is a slower second machine worth? The final loss of hosted runs, beside the fast machine alone and beside fixed ranks.
 
-``python -m benchmarks.hosted.loss [JOB ...]`` takes about an hour on one core. The jobs and ``DOPT_BENCHMARK_DATA`` are those
+``python -m benchmarks.hosted.loss [JOB ...]`` takes a few minutes on one core. The jobs and ``DOPT_BENCHMARK_DATA`` are those
 of ``benchmarks.second_machine``. Runs that ``docs/_data/results/unequal_machines.json`` holds are not repeated.
 """
 
@@ -27,9 +27,8 @@ RESULTS = tables.RESULTS / "unequal_machines.json"
 def train(name: str, case: str, seed: int) -> dict[str, Any]:
     """Return the result of one run."""
     job, rate = JOBS[name], report.RATES[name]
-    if case in (report.FIXED, report.DDP):
-        method = "ddp" if case == report.DDP else "slow_link"
-        return {"loss": round(fixed_ranks.train(job, method, 2, rate, seed, runs.rung_of_fixed_ranks(job)), 4)}
+    if case == report.FIXED:
+        return {"loss": round(fixed_ranks.train(job, "slow_link", 2, rate, seed, runs.rung_of_fixed_ranks(job)), 4)}
     if case.endswith(report.UNSTRETCHED):
         with mock.patch.object(closing, "stretched", tuple):
             return runs.train(job, report.HOSTED[case.removesuffix(report.UNSTRETCHED)], rate, seed)
@@ -39,8 +38,8 @@ def train(name: str, case: str, seed: int) -> dict[str, Any]:
 def measure(name: str) -> None:
     """Run all cases of a job."""
     JOBS[name].data()
-    for seed in range(report.seeds(name)):
-        for case in report.cases(name):
+    for seed in range(report.SEEDS):
+        for case in report.CASES:
             key = report.key(name, case, seed)
             if key not in whole_runs.read(RESULTS):
                 found = fixed_ranks.apart(train, name, case, seed)

@@ -39,15 +39,9 @@ class Machine:
 
     Attributes:
         slower: How many times as long it takes for a sample.
-        smaller_batch: Whether it takes a batch that is as many times smaller, instead of fewer steps.
     """
 
     slower: float = 1.0
-    smaller_batch: bool = False
-
-    def batch_size(self, job: Job) -> int:
-        """Return its samples in each step."""
-        return max(int(job.batch_size / self.slower), 1) if self.smaller_batch else job.batch_size
 
 
 def train(job: Job, others: Sequence[Machine], rate: float, seed: int) -> dict[str, Any]:
@@ -92,7 +86,7 @@ class _Training:
         self.model = model_of(job, seed)
         self.weights = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         self.optimizer = job.make_optimizer(list(self.weights.values()), rate)
-        self.batches = iter(job.indices(number, 2, seed).flatten().split(machine.batch_size(job)))
+        self.batches = iter(job.indices(number, 2, seed))
         self.plan = dopt.plans.slow_link()
         self.samples, self.seconds = 0, 0.0
         self.rounds: Counter[int] = Counter()
@@ -114,7 +108,7 @@ class _Training:
         await site.join()
         clock = asyncio.get_running_loop().time
         began = clock()
-        seconds = STEP_SECONDS * self.machine.slower * self.machine.batch_size(self.job) / self.job.batch_size
+        seconds = STEP_SECONDS * self.machine.slower
         while not site.ended:
             site.skip()
             await asyncio.sleep(seconds)

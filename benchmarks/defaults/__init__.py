@@ -1,0 +1,1 @@
+"""Keep the tables about ``slow_link`` in step with its defaults."""

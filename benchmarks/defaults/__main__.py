@@ -1,0 +1,65 @@
+"""``make tables``: measure all tables with a loss of ``slow_link`` again, after a change of its defaults.
+
+``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``. The last two benchmarks need a quiet
+machine. An interrupted call continues where it was.
+
+``docs/_data/results/defaults.json`` holds the fingerprint of the default, and the benchmarks that were measured with it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from benchmarks import tables
+from benchmarks.defaults import fingerprint
+from benchmarks.defaults.catalog import BENCHMARKS
+from benchmarks.second_machine.jobs import DATA
+
+BEGUN, MEASURED = "begun", "measured"
+
+
+def measure(names: Sequence[str], data: str) -> None:
+    """Run the named benchmarks. Without names, run those that are outdated, or all if none is."""
+    record, present = tables.stored("defaults"), fingerprint.take()
+    if fingerprint.differences(record["fingerprint"], present):
+        record = {"fingerprint": present, "benchmarks": {}}
+    states = record["benchmarks"]
+    outdated = [name for name in BENCHMARKS if states.get(name) != MEASURED]
+    for name in names or outdated or BENCHMARKS:
+        if states.get(name) != BEGUN:
+            BENCHMARKS[name].forget()
+            states[name] = BEGUN
+            _save(record)
+        words = [word.format(data=data) for word in BENCHMARKS[name].command.split()]
+        print("python -m", *words, flush=True)
+        if subprocess.call([sys.executable, "-m", *words]):
+            raise SystemExit(f"the benchmark {name} has failed; the same command continues with it")
+        states[name] = MEASURED
+        _save(record)
+
+
+def _save(record: dict[str, Any]) -> None:
+    (tables.RESULTS / "defaults.json").write_text(json.dumps(record, indent=1) + "\n")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(BENCHMARKS))
+    names = parser.parse_args().names
+    if unknown := set(names) - set(BENCHMARKS):
+        parser.error(f"{min(unknown)} is none of {', '.join(BENCHMARKS)}")
+    if DATA not in os.environ:
+        parser.error(f"set {DATA} to the folder of the data; see docs/measurements/index.md")
+    measure(names, os.environ[DATA])
+    tables.write()
+    print("The tables are drawn. Check the sentences around them, and the README's limits, against `git diff docs`.")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,49 @@
+"""The benchmarks that report a loss of ``slow_link``."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from benchmarks import tables
+from benchmarks.support import whole_runs
+
+
+class Benchmark(NamedTuple):
+    """A program that writes its results to ``docs/_data/results``.
+
+    Attributes:
+        command: What follows ``python -m``; ``{data}`` stands for the folder of the data.
+        cache: The file of results, if the program does not repeat the runs that it holds.
+        word: A part of the names of the runs in that file that depend on the default. The empty text selects all.
+    """
+
+    command: str
+    cache: str | None = None
+    word: str = ""
+
+    def forget(self) -> None:
+        """Delete the runs of the default from the cache. Those of the baselines stay, since they take longest."""
+        if self.cache is None:
+            return
+        path = tables.RESULTS / f"{self.cache}.json"
+        kept = json.loads(path.read_text(), object_hook=self._without_default)
+        path.unlink()
+        whole_runs.keep(path, kept)
+
+    def _without_default(self, entries: dict[str, object]) -> dict[str, object]:
+        return {name: value for name, value in entries.items() if self.word not in name}
+
+
+BENCHMARKS = {
+    "second_machine": Benchmark("benchmarks.second_machine", "second_machine", "slow_link"),
+    "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
+    "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines"),
+    "payoff": Benchmark("benchmarks.hosted.payoff"),
+    "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt"),
+    "classes": Benchmark("benchmarks.recipes.different_classes"),
+    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link"),
+    # These two also measure wall times.
+    "headline": Benchmark("benchmarks.headline"),
+    "readme_job": Benchmark("benchmarks.hosted.finetune"),
+}
