@@ -131,7 +131,7 @@ nav:
       - Questions people ask: questions.md
       - Hosted runs:
           - Host and join a run: guides/host_and_join.md
-          - Connect the machines: guides/connecting.md
+          - Connecting machines: guides/connecting.md
           - Use a rented machine: guides/rented_machine.md
           - Keep a run for days: guides/long_runs.md
           - Rehearse on one computer: guides/rehearse.md

@@ -32,7 +32,7 @@ model:
     layers: null
     width: null
     bf16: null  # mixed precision on GPUs that support bfloat16
-    tokens: null  # of all ranks together, such as 2B; null means 20 for each parameter
+    tokens: null  # such as 2B, for each hosted machine or for a whole cluster; null means 20 for each parameter
 data:
   class_path: lightning_dopt.recipes.llm.finetune.TextData
   init_args:

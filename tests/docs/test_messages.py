@@ -9,7 +9,7 @@ VARIABLE = re.compile(r"\.\.\.|\d+|HOST:PORT")
 
 
 def strings_of_the_package():
-    for file in ROOT.glob("lightning_dopt*/**/*.py"):
+    for file in [*ROOT.glob("lightning_dopt*/**/*.py"), *ROOT.glob("recipes/llm/**/*.py")]:
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 yield node.value
