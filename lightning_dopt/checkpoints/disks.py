@@ -180,7 +180,8 @@ def _transfer(routes: list[_FileRoute], rank: int, have: Mapping[str, str], fold
 
 def _send(path: str, target: int) -> None:
     try:
-        for part in foreign.contents(path, _PART) if relayed.is_active() else _bytes_of(path):
+        parts = foreign.contents(path, _PART) if relayed.is_active() else _bytes_of(path)
+        for part in parts:
             plain.send(part, target)
     finally:
         plain.send(None, target)  # also after an error, or the receiver would wait for ever

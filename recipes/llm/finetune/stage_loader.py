@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_dopt._utils.memory import release_freed_memory
 from lightning_dopt.lowrank.saved import is_low_rank
 from lightning_dopt.pretrained import causal_lm, layers
 from lightning_dopt.pretrained.weight_files import WeightFiles
@@ -18,6 +17,7 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.absent import empty_out
 from lightning_dopt.strategies.pipeline.runtime import Family, Stage, cut, make_program
 from lightning_dopt.strategies.pipeline.runtime.families import block_stages, family_of, family_units
+from lightning_dopt.tools import release_freed_memory
 
 from ...data_sharing import gather, on_every_rank
 from ...errors import InputError
