@@ -42,7 +42,7 @@ class Rounds:
             yield from runner.apply(step)
 
     def own_steps(self, runners: Sequence[SyncRunner], step: int) -> Comm[None]:
-        """If a fragment leaves at this step, let those at rest take the outer steps of their own that are due."""
+        """If a fragment leaves at this step, let those that are not in flight take their own outer steps, if due."""
         leaving = [runner for runner in runners if self.schedule.due(runner.sync, step)]
         if not any(is_due(lane.sync, lane.sender, 1, leaves=True) for lane in lanes_of(leaving)):
             return

@@ -84,7 +84,7 @@ class Live:
             self.work[fragments[0]].treated_steps = taken.treated_steps
 
     async def own_steps(self, anchors: Iterable[Anchor], due: Round) -> None:
-        """Before a round is sent, let fragments that are at rest take the outer steps of their own that are due."""
+        """Before a round is sent, let fragments that are not in flight take their own outer steps, if due."""
         for anchor in anchors:
             fragment = anchor.fragment
             work = self.work[fragment]

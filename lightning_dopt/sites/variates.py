@@ -167,7 +167,7 @@ class SiteVariates:
         fields = self.variates.fields_in(fragment.fields)
         self.variates.update(fields, sent.values.mul_(own.stretch), mean, common)
         self.changed.update(each.name for each in fields)
-        # After a change of the holders all count anew, so that they report in the same rounds.
+        # After a change of the holders all count from zero, so that they report in the same rounds.
         updates = standing.updates if len(set(steps.values())) == 1 else 0
         self._standings[fragment.names[0]] = _Standing(record.step, sorted(steps), updates + 1, common=common)
 
