@@ -19,7 +19,11 @@ def _lengths(shape: Size) -> tuple[int, int]:
     rows = shape[0] if shape else 1
     columns = shape.numel() // rows
     most = max(_FEW, shape.numel() // _SHARE)
-    return (rows if rows <= most else 1, columns if columns <= most else 1)
+    if rows > most:
+        rows = 1
+    if columns > most:
+        columns = 1
+    return rows, columns
 
 
 def _as_matrix(tensor: Tensor) -> Tensor:
