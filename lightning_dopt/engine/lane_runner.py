@@ -18,6 +18,7 @@ from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
 from lightning_dopt.flat.slots import Lane
+from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.apply import Blocking
@@ -71,6 +72,7 @@ class LaneRunner:
         channel.set_storage(storage)
         self.corrections = [c for c in corrections if sync.what.slot in c.slots]
         self.lr = lr if sync.codec.lr_inside else None
+        self.peaks: Peaks = {}
         self.anchor: Tensor | None = None
         self.outer: OuterStep | None = None
         self.flights: list[Flight] = []
@@ -184,7 +186,8 @@ class LaneRunner:
         if self.treated is None:
             self.treated = own_steps.no_change(self.anchor)
         live = self.lane.live
-        own_steps.take(self.sync, self.sender, self.lane.fields, self.anchor, live, self.treated, step, live.device)
+        vectors = (self.anchor, live, self.treated)
+        own_steps.take(self.sync, self.sender, self.lane.fields, *vectors, self.peaks, step, live.device)
         self.treated_at = step
 
     def send(self, step: int, round_: int) -> None:
@@ -555,7 +558,7 @@ class LaneRunner:
         if self.overwritten:
             state["holds"] = True
         if self.sender.may_step:
-            state |= {"treated": self.treated, "treated_at": self.treated_at}
+            state |= {"treated": self.treated, "treated_at": self.treated_at, "peaks": dict(self.peaks)}
         if self.variates is not None:
             state["variates"] = self.variates.state_dict()
         return state
@@ -572,6 +575,7 @@ class LaneRunner:
         self.overwritten = bool(state.get("holds"))
         self.treated = None
         self.treated_at = state.get("treated_at", 0)
+        self.peaks = dict(state.get("peaks", {}))
         if self.anchor is not None and state.get("treated") is not None:
             self.treated = state["treated"].to(self.anchor.device, copy=True)
         if self.variates is not None and "variates" in state:

@@ -14,6 +14,7 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.flat.slots import Field
 from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Blocking, Rebase
@@ -49,6 +50,7 @@ def take(
     anchor: Tensor,
     live: Tensor,
     treated: Tensor,
+    peaks: Peaks,
     step: int,
     device: torch.device,
 ) -> None:
@@ -61,6 +63,7 @@ def take(
         anchor: The shared model.
         live: The replica's weights, which are changed.
         treated: ``anchor - live`` after the last own step, which is updated.
+        peaks: The largest changes so far, which are updated.
         step: The step of the run.
         device: Computes the step, if it has room.
     """
@@ -71,7 +74,7 @@ def take(
         shared = field.of(anchor).to(device)
         earlier = field.of(treated).to(device)
         change = (shared - field.of(live).to(device)).sub_(earlier)
-        outer.own_step(field.name, change, sender, step)
+        outer.own_step(field.name, change, sender, step, sync.when.period or 1, peaks)
         change.add_(earlier)
         field.of(live).copy_(shared - change)
         field.of(treated).copy_(change)

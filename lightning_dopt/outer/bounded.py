@@ -43,6 +43,9 @@ from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Message, Sender
 from lightning_dopt.sync.what import matches
 
+Peaks = dict[str, Tensor]
+"""For each matrix, the largest row norm that a change between two own steps has had."""
+
 
 @dataclass(eq=False, repr=False)
 class BoundedNesterov(Nesterov):
@@ -71,7 +74,10 @@ class BoundedNesterov(Nesterov):
         roles: Overrides the roles that parameters have by their modules. Maps patterns of names, such as ``"*.items"``, to
             ``"table"``, ``"head"``, ``"kernel"`` or ``"other"``. The last pattern that matches counts.
         adapter_gain: Replaces ``first_gain`` for the matrices of LoRA, which have ``lora_`` in their names.
-        own_gain: With Adam, the gain of a replica's own outer steps; ``None`` takes none. They need 2 bytes for each weight.
+        own_gain: With Adam, the largest gain of a replica's own outer steps after the ramp; ``None`` takes no such steps. They
+            need 2 bytes for each weight.
+        own_bound: Lowers that gain for a matrix that moves fast. Its largest change so far is amplified to at most this norm
+            for each step of a round.
         own_from: The shortest round, in steps, that has own outer steps.
         control_variates: Whether each replica corrects its gradients for the difference between its data and those of the
             others, with 4 bytes for each corrected weight. ``"auto"`` begins once the messages show such a difference.
@@ -100,6 +106,7 @@ class BoundedNesterov(Nesterov):
     roles: dict[str, Role] | None = None
     adapter_gain: float = 2.8
     own_gain: float | None = 2.0
+    own_bound: float = 0.004
     own_from: int = 16
     control_variates: bool | Literal["auto"] = "auto"
     corrected: list[str] | None = None
@@ -131,7 +138,9 @@ class BoundedNesterov(Nesterov):
             if role == "table":
                 change.mul_(table_gain * table_scale)
                 continue
-            first_gain = self._first_gain(name, sender, message)
+            first_gain = self._first_gain(name, sender)
+            if has_own_steps:  # which have had the first gain
+                first_gain = self.sign_factor if message.signs else 1.0
             gain = _between(first_gain, lr, progress) / (1.0 - momentum)
             if role == "head":
                 gain = min(gain, _between(first_gain, self.head_gain, progress))
@@ -142,21 +151,34 @@ class BoundedNesterov(Nesterov):
         can = sender.may_step and sender.inner == "adam" and not sender.first_edition
         return can and self.own_gain is not None and steps >= self.own_from
 
-    def own_step(self, name: str, change: Tensor, sender: Sender, step: int) -> None:
-        """Turn the change of a tensor since its last own step into the next one, in place. ``step`` is that of the run."""
-        role = sender.role(name)
-        if role == "table" or self.own_gain is None:
-            return
-        progress = self._progress(step // self.round_steps)
-        self._orthogonalize({name: change}, sender, share=_between(self.first_share, 1.0, progress))
-        change.mul_(self._bounded(self.own_gain, change, role))
+    def own_step(self, name: str, change: Tensor, sender: Sender, step: int, period: int, peaks: Peaks) -> None:
+        """Turn the change of a tensor since its last own step into the next one, in place.
 
-    def _first_gain(self, name: str, sender: Sender, message: Message) -> float:
+        Args:
+            name: The tensor's name.
+            change: Its change.
+            sender: The facts about this replica.
+            step: The step of the run.
+            period: The steps of a round.
+            peaks: Those of this replica, which are updated.
+        """
+        role = sender.role(name)
+        if role == "table" or self.own_gain is None or change.numel() == 0:
+            return
+        share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
+        self._orthogonalize({name: change}, sender, share)
+        first_gain = _between(self._first_gain(name, sender), 1.0, self._progress(step // period))
+        gain = self._bounded(first_gain, change, role)
+        if change.dim() > 1:
+            # A limit on the present change would loosen as the learning rate falls, and so undo its decay.
+            peak = _raise_peak(peaks, name, _row_norm(change, role))
+            gain = (self.own_bound * period / peak).clamp(max=self.own_gain).clamp(min=gain)
+        change.mul_(gain)
+
+    def _first_gain(self, name: str, sender: Sender) -> float:
         """Return the gain of a tensor at the beginning of the ramp."""
         if sender.inner != "adam":
             return 1.0
-        if self.takes_own_steps(sender, message.steps):
-            return self.sign_factor if message.signs else 1.0
         if "lora_" in name and not sender.first_edition:
             return self.adapter_gain
         return self.first_gain
@@ -194,7 +216,7 @@ class BoundedNesterov(Nesterov):
         """
         if self.bound is None or gain <= 1.0 or change.numel() == 0:
             return gain
-        row_norm = torch.linalg.vector_norm(change) / math.sqrt(_rows(change, role))
+        row_norm = _row_norm(change, role)
         return (room * self.bound / row_norm).clamp(1.0, gain)  # a tensor, so that the host does not wait for a GPU
 
     # ------------------------------------------------------------------ the same on all replicas
@@ -243,6 +265,7 @@ class BoundedNesterov(Nesterov):
         if self.bound is not None:
             check_float(owner, "bound", self.bound, 0.0, open_low=True)
         check_float(owner, "adapter_gain", self.adapter_gain, 0.0, open_low=True)
+        check_float(owner, "own_bound", self.own_bound, 0.0, open_low=True)
         check_int(owner, "own_from", self.own_from, 1)
         if self.own_gain is not None:
             check_float(owner, "own_gain", self.own_gain, 0.0, open_low=True)
@@ -259,6 +282,20 @@ class BoundedNesterov(Nesterov):
 def _rounds(optimizer: Optimizer) -> int:
     """Return the number of outer steps so far. It is an option of the optimizer, so it is saved and reset with it."""
     return int(optimizer.param_groups[0].get("rounds", 0))
+
+
+def _raise_peak(peaks: Peaks, name: str, row_norm: Tensor) -> Tensor:
+    """Take a change into the peak of its tensor, and return that. A change that is not finite will be dropped."""
+    peak = row_norm.float().nan_to_num(0.0, 0.0)
+    if name in peaks:
+        peak = torch.maximum(peak, peaks[name].to(peak.device))
+    peaks[name] = peak
+    return peak
+
+
+def _row_norm(change: Tensor, role: Role) -> Tensor:
+    norm: Tensor = torch.linalg.vector_norm(change)
+    return norm / math.sqrt(_rows(change, role))
 
 
 def _rows(change: Tensor, role: Role) -> int:

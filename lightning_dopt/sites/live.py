@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import own_steps
+from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.sync.apply import Replace
 
 from .anchors import Anchor
@@ -57,6 +58,7 @@ class Live:
         self.weights = weights
         self.fragments = fragments
         self.work = defaultdict(FragmentWork, {fragment: FragmentWork() for fragment in fragments})
+        self.peaks: Peaks = {}
         self.loss = math.nan
         """The mean loss of the last samples."""
 
@@ -97,7 +99,7 @@ class Live:
             values = await self.read(fragment)
             vectors = (anchor.values, values, work.treated)
             await asyncio.to_thread(
-                own_steps.take, sync, fragment.sender, fragment.fields, *vectors, due.step, fragment.device
+                own_steps.take, sync, fragment.sender, fragment.fields, *vectors, self.peaks, due.step, fragment.device
             )
             work.treated_steps = work.steps
             await self.write(fragment, values)
@@ -169,7 +171,8 @@ class Live:
         if copies:
             residuals = {name: tensor.clone() for name, tensor in residuals.items()}
             work = copy.deepcopy(work)
-        return {"live": live or None, "residuals": residuals, **vars(work)}
+        peaks = {name: self.peaks[name].cpu() for name in fragment.names if name in self.peaks}
+        return {"live": live or None, "residuals": residuals, "peaks": peaks, **vars(work)}
 
     async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
         """Continue a fragment from the result of :meth:`state_of`."""
@@ -178,6 +181,7 @@ class Live:
         if saved.get("treated") is not None:
             self.work[fragment].treated = saved["treated"].to("cpu", copy=True)
             self.work[fragment].treated_steps = saved["treated_steps"]
+        self.peaks |= saved.get("peaks", {})
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])
         await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
