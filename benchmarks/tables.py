@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
@@ -20,6 +21,8 @@ from typing import Any
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 RESULTS = DOCS / "_data" / "results"
+DRAWN_LATER = "DOPT_TABLES_DRAWN_LATER"
+"""Set by ``make tables``, whose benchmarks end while the results of others are incomplete."""
 MARKED = re.compile(r"(<!-- table: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -87,6 +90,8 @@ def pages() -> list[Path]:
 
 def write(paths: Sequence[Path] = ()) -> None:
     """Fill the tables of some pages, or of all."""
+    if DRAWN_LATER in os.environ:
+        return
     for path in paths or pages():
         old = path.read_text()
         new = filled(old)

@@ -13,7 +13,10 @@ import json
 import os
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from benchmarks import tables
@@ -22,6 +25,7 @@ from benchmarks.defaults.catalog import BENCHMARKS
 from benchmarks.second_machine.jobs import DATA
 
 BEGUN, MEASURED = "begun", "measured"
+_NOTING = threading.Lock()
 
 
 def measure(names: Sequence[str], data: str) -> None:
@@ -31,21 +35,35 @@ def measure(names: Sequence[str], data: str) -> None:
         record = {"fingerprint": present, "benchmarks": {}}
     states = record["benchmarks"]
     outdated = [name for name in BENCHMARKS if states.get(name) != MEASURED]
-    for name in names or outdated or BENCHMARKS:
-        if states.get(name) != BEGUN:
-            BENCHMARKS[name].forget()
-            states[name] = BEGUN
-            _save(record)
-        words = [word.format(data=data) for word in BENCHMARKS[name].command.split()]
-        print("python -m", *words, flush=True)
-        if subprocess.call([sys.executable, "-m", *words]):
-            raise SystemExit(f"the benchmark {name} has failed; the same command continues with it")
-        states[name] = MEASURED
-        _save(record)
+    chosen = names or outdated or BENCHMARKS
+
+    def run_queue(queue: int | None) -> None:
+        for name in chosen:
+            if BENCHMARKS[name].queue == queue:
+                _run(name, data, record)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(run_queue, {benchmark.queue for benchmark in BENCHMARKS.values()} - {None}))
+    run_queue(None)
 
 
-def _save(record: dict[str, Any]) -> None:
-    (tables.RESULTS / "defaults.json").write_text(json.dumps(record, indent=1) + "\n")
+def _run(name: str, data: str, record: dict[str, Any]) -> None:
+    if record["benchmarks"].get(name) != BEGUN:
+        BENCHMARKS[name].forget()
+        _note(record, name, BEGUN)
+    words = [word.format(data=data) for word in BENCHMARKS[name].command.split()]
+    print("python -m", *words, flush=True)
+    began = time.monotonic()
+    if subprocess.call([sys.executable, "-m", *words], env=os.environ | {tables.DRAWN_LATER: "1"}):
+        raise SystemExit(f"the benchmark {name} has failed; the same command continues with it")
+    print(f"the benchmark {name} took {(time.monotonic() - began) / 60:.1f} minutes", flush=True)
+    _note(record, name, MEASURED)
+
+
+def _note(record: dict[str, Any], name: str, state: str) -> None:
+    with _NOTING:
+        record["benchmarks"][name] = state
+        (tables.RESULTS / "defaults.json").write_text(json.dumps(record, indent=1) + "\n")
 
 
 def main() -> None:

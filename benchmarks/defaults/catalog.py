@@ -16,11 +16,13 @@ class Benchmark(NamedTuple):
         command: What follows ``python -m``; ``{data}`` stands for the folder of the data.
         cache: The file of results, if the program does not repeat the runs that it holds.
         word: A part of the names of the runs in that file that depend on the default. The empty text selects all.
+        queue: The queues run side by side, each in order. ``None`` is for wall times: these run last, one at a time.
     """
 
     command: str
     cache: str | None = None
     word: str = ""
+    queue: int | None = 0
 
     def forget(self) -> None:
         """Delete the runs of the default from the cache. Those of the baselines stay, since they take longest."""
@@ -38,12 +40,11 @@ class Benchmark(NamedTuple):
 BENCHMARKS = {
     "second_machine": Benchmark("benchmarks.second_machine", "second_machine", "slow_link"),
     "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
-    "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines"),
-    "payoff": Benchmark("benchmarks.hosted.payoff"),
-    "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt"),
-    "classes": Benchmark("benchmarks.recipes.different_classes"),
-    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link"),
-    # These two also measure wall times.
-    "headline": Benchmark("benchmarks.headline"),
-    "readme_job": Benchmark("benchmarks.hosted.finetune"),
+    "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines", queue=1),
+    "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
+    "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),
+    "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),
+    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link", queue=1),
+    "headline": Benchmark("benchmarks.headline", queue=None),
+    "readme_job": Benchmark("benchmarks.hosted.finetune hosted one", queue=None),
 }

@@ -30,6 +30,7 @@ RESULTS = tables.RESULTS / "payoff.json"
 COMMAND = "python -m benchmarks.hosted.payoff"
 HARDWARE = "CPU, on a simulated clock"
 GPT = replace(JOBS["small_gpt"], steps=1200, rate=1.5e-3)
+OWN_STEPS = {"own_from": 8}
 LENGTHS = (1.7, 1.0, 0.6)
 """The lengths of the runs of one machine, each with a whole schedule, between which its time for a loss is interpolated."""
 
@@ -57,16 +58,20 @@ def sooner(run: dict[str, Any], alone: Sequence[dict[str, Any]]) -> str:
 
 
 def rounds() -> tables.Table:
-    """Compare hosted runs with one machine, which gets the default rounds, and those that suit it better on this job."""
+    """Compare hosted runs with one machine, which gets the default rule, and own steps, which suit it better on this job."""
     jobs = [replace(GPT, steps=int(GPT.steps * length)) for length in LENGTHS]
-    baselines = [[hosted(job, [], rung) for job in jobs] for rung in (None, Rung(4, 4))]
+    baselines = [[hosted(job, [], **rule) for job in jobs] for rule in ({}, OWN_STEPS)]
     rows = []
-    for slower, rung in ((1, None), (3, None), (1, Rung(8, 1)), (1, Rung(16, 1)), (1, Rung(32, 1))):
-        run = hosted(GPT, [slower], rung)
+    cases = [(1, None, {}), (3, None, {}), (3, None, OWN_STEPS)]
+    cases += [(1, Rung(interval, 1), {}) for interval in (8, 16, 32)]
+    for slower, rung, rule in cases:
+        run = hosted(GPT, [slower], rung, **rule)
         machine = "equal" if slower == 1 else f"{slower} times slower"
         setting = str(rung or RUNGS[0]).removeprefix("rounds of ")
+        if rule:
+            setting += ", `own_from=8`"
         rows.append([machine, setting, f"{run['loss']:.3f}", *(sooner(run, alone) for alone in baselines)])
-    columns = ["second machine", "rounds", "loss", "times sooner than one", "than one with `sync_every=16`"]
+    columns = ["second machine", "rounds", "loss", "times sooner than one", "than one with `own_from=8`"]
     return tables.Table(columns, rows, f"{COMMAND} rounds", HARDWARE, "one run each")
 
 

@@ -20,12 +20,15 @@ from PIL import Image
 
 from benchmarks.second_machine.jobs import DATA
 from benchmarks.tables import RESULTS
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.strategies import SlowLinkStrategy
 
 ROUNDS = {"sync_every": 8, "fragments": 4, "overlap": 2}
 """The first setting of ``slow_link``, fixed so that the result does not depend on times."""
+UNCORRECTED = BoundedNesterov(control_variates=False)
 CASES = [
     ("`slow_link`", partial(SlowLinkStrategy, **ROUNDS), None),
+    ("`slow_link` without control variates", partial(SlowLinkStrategy, **ROUNDS, outer=UNCORRECTED), None),
     ("DDP", DDPStrategy, None),
     ("DDP", DDPStrategy, False),
 ]
@@ -69,6 +72,7 @@ def run(root: str, strategy: Any, freeze: bool | None) -> list[str]:
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # they can triple the time of a step
     rows = []
     with tempfile.TemporaryDirectory() as root:
         write(Path(root))

@@ -287,6 +287,10 @@ class LaneRunner:
         message.mul_(site.size)
 
     @property
+    def _has_variates(self) -> bool:
+        return self.variates is not None and self.variates.variates.is_on
+
+    @property
     def _replicas(self) -> int:
         """The argument ``replicas`` of :meth:`Outer.begin_step`."""
         world = self.channel.world
@@ -409,7 +413,7 @@ class LaneRunner:
         is_offloaded = anchor.device != result.device
         can_step_on_device = is_offloaded and self.sync.signal == "delta" and self.owns_results
         if can_step_on_device and outer is not None and outer.streams:
-            outer.begin(self.sender, self._replicas)
+            outer.begin(self.sender, self._replicas, self._has_variates)
             outer.step_in_parts(result)
             return result
 
@@ -418,7 +422,7 @@ class LaneRunner:
             with phase("outer_step"):
                 anchor.sub_(direction)
         else:
-            outer.begin(self.sender, self._replicas)
+            outer.begin(self.sender, self._replicas, self._has_variates)
             yield from outer.step(direction, spare=direction is not result or self.owns_results)
 
         if not is_offloaded:

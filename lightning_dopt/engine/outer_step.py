@@ -68,9 +68,11 @@ class OuterStep:
         """Forget the optimizer's state."""
         self.optimizer = self.outer.build(self.anchors)
 
-    def begin(self, sender: Sender, replicas: int) -> None:
+    def begin(self, sender: Sender, replicas: int, has_variates: bool) -> None:
         """Prepare the optimizer for the step of one round; see :meth:`Outer.begin_step`."""
         self.outer.begin_step(self.optimizer, replicas)
+        if has_variates:
+            self.outer.follow_variates(self.optimizer)
         names = self.outer.without_momentum(sender)
         for field in self.lane.fields:
             if field.name in names:

@@ -83,6 +83,7 @@ class BoundedNesterov(Nesterov):
             others, with 4 bytes for each corrected weight. ``"auto"`` begins once the messages show such a difference.
         corrected: Patterns of the names of the parameters with control variates. ``None`` means the output layer, or all of a
             network with at most three linear layers. Variates in the hidden layers of a deep network can ruin it.
+        variates_factor: A factor on the outer momentum while replicas have control variates.
 
     Raises:
         ValueError: an option out of range.
@@ -110,6 +111,7 @@ class BoundedNesterov(Nesterov):
     own_from: int = 16
     control_variates: bool | Literal["auto"] = "auto"
     corrected: list[str] | None = None
+    variates_factor: float = 0.7
 
     # ------------------------------------------------------------------ on each replica
 
@@ -122,6 +124,8 @@ class BoundedNesterov(Nesterov):
             self._orthogonalize(changes, sender, share=_between(self.first_share, 1.0, progress))
 
         momentum = self.momentum * progress
+        if message.optimizer.param_groups[0].get("has_variates"):
+            momentum *= self.variates_factor
         lr = self._learning_rate(sender.inner, message)
         # Each own step has kept within the bound, and such steps add up like noise.
         room = math.sqrt(message.steps / self.round_steps) if has_own_steps else 1.0
@@ -230,7 +234,15 @@ class BoundedNesterov(Nesterov):
         rounds = _rounds(optimizer) + 1
         for group in optimizer.param_groups:
             group["rounds"] = rounds
+            group.pop("has_variates", None)
             group["momentum"] = momentum * self._progress(rounds)
+
+    @override
+    def follow_variates(self, optimizer: Optimizer) -> None:
+        """Lower the momentum of this round. The variates lag behind the model, and momentum would repeat their error."""
+        for group in optimizer.param_groups:
+            group["momentum"] *= self.variates_factor
+            group["has_variates"] = True
 
     @override
     def without_momentum(self, sender: Sender) -> Collection[str]:
@@ -259,6 +271,7 @@ class BoundedNesterov(Nesterov):
         for name in ("table_gain", "head_gain", "first_gain", "long_factor", "sign_factor", "muon_factor"):
             check_float(owner, name, getattr(self, name), 0.0, open_low=True)
         check_float(owner, "first_share", self.first_share, 0.0, 1.0)
+        check_float(owner, "variates_factor", self.variates_factor, 0.0, 1.0, open_low=True)
         check_int(owner, "ramp", self.ramp, 1)
         check_int(owner, "round_steps", self.round_steps, 1)
         check_int(owner, "most_replicas", self.most_replicas, 2)

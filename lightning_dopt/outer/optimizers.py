@@ -45,6 +45,9 @@ class Outer(Part, ABC):
             replicas: Their number if it is fixed and their optimizers normalize gradients, else 1.
         """
 
+    def follow_variates(self, optimizer: Optimizer) -> None:
+        """Called after :meth:`begin_step` in rounds in which the replicas have corrected their gradients."""
+
     def without_momentum(self, sender: Sender) -> Collection[str]:
         """Return the names of the parameters for which SGD's momentum is cleared before each step; usually none.
 

@@ -205,7 +205,13 @@ class Anchor:
         self.step(direction, is_tail, written, without_momentum=self.fragment.without_momentum)
 
     def step(
-        self, direction: Tensor, is_tail: bool, written: bool, replicas: int = 1, without_momentum: Collection[str] = ()
+        self,
+        direction: Tensor,
+        is_tail: bool,
+        written: bool,
+        replicas: int = 1,
+        without_momentum: Collection[str] = (),
+        has_variates: bool = False,
     ) -> None:
         """Take the outer step with the combined messages of a round; see :class:`~.log.Record` for the rest."""
         with phase("outer_step"):
@@ -216,7 +222,7 @@ class Anchor:
                 self.clear_feedback()
                 self._reset_optimizer()
             else:
-                self._descend(direction, is_tail, replicas, without_momentum)
+                self._descend(direction, is_tail, replicas, without_momentum, has_variates)
 
     def _replace_buffers(self, mean: Tensor) -> None:
         # Constants must stay exact, although a mean with weights such as thirds is rounded.
@@ -224,7 +230,9 @@ class Anchor:
         is_finite = (self.values + mean).isfinite()
         self.values.copy_(self.values.where(is_constant | ~is_finite, mean))
 
-    def _descend(self, direction: Tensor, is_tail: bool, replicas: int, without_momentum: Collection[str]) -> None:
+    def _descend(
+        self, direction: Tensor, is_tail: bool, replicas: int, without_momentum: Collection[str], has_variates: bool
+    ) -> None:
         outer = self.fragment.sync.outer
         if outer is None or self.optimizer is None or is_tail:
             self.values.sub_(direction)
@@ -234,6 +242,8 @@ class Anchor:
             if field.name in without_momentum:
                 clear_momentum(self.optimizer, view)
         outer.begin_step(self.optimizer, replicas)
+        if has_variates:
+            outer.follow_variates(self.optimizer)
         self.optimizer.step()
         self.optimizer.zero_grad()
 

@@ -122,6 +122,7 @@ class Result:
                     record.is_written,
                     record.replicas,
                     [*record.without_momentum, *still],
+                    record.has_variates,
                 )
             fragment.release_memory()
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.engine.variates.evidence import THRESHOLD, places_in
+from lightning_dopt.engine.variates.evidence import FIRST_STEPS, THRESHOLD, opposes, places_in
 from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report, report_length
 from lightning_dopt_command.store.client import Client, DamagedError
 from lightning_dopt_command.store.log import Offer, Record, at
@@ -86,6 +86,7 @@ class SiteVariates:
         self._standings: dict[str, _Standing] = {}
         self._sent: dict[FlatFragment, SentMessage] = {}
         self._places: dict[FlatFragment, Tensor] = {}
+        self._has_compared_classes = False
 
     def _standing(self, fragment: FlatFragment) -> _Standing:
         return self._standings.setdefault(fragment.names[0], _Standing())
@@ -107,10 +108,13 @@ class SiteVariates:
         if not variates.is_on:
             if fragment not in self._places:
                 self._places[fragment] = places_in(variates.watched_in(fragment.fields))
-            self._sent[fragment] = SentMessage(fragment, self._places[fragment], None)
+            is_first = offer.step <= FIRST_STEPS and not self._has_compared_classes
+            keeps_all = is_first and variates.classifier_in(fragment.fields) is not None
+            self._sent[fragment] = SentMessage(fragment, None if keeps_all else self._places[fragment], None)
             return offer
         if not fields:
-            return offer
+            self._sent.pop(fragment, None)
+            return replace(offer, variates=0)
         standing = self._standing(fragment)
         # The first report may have seen no gradient.
         reports = standing.updates < 2 or standing.updates % REPORT_EVERY == 0
@@ -134,18 +138,28 @@ class SiteVariates:
         is_whole = all(offer.step == record.step for offer in record.counted) and not result.left_out
         if own is None or own not in record.counted or len(record.counted) < 2 or not is_whole or record.is_tail:
             self._miss(fragment)
-        elif sent.places is None:
+        elif own.variates is not None:
             self._update(sent, own, record, result.directions[fragment])
         elif not self.variates.is_on:
-            mean = result.directions[fragment][sent.places]
-            # The inner momentum of a slow machine lasts for more rounds.
-            steps = min(offer.steps for offer in record.counted)
-            self.variates.evidence.add(fragment.names[0], sent.values, mean, max(steps, 1))
-            self._decide(record)
+            self._decide(sent, own, record, result.directions[fragment])
 
-    def _decide(self, record: Record) -> None:
+    def _data_differ(self, sent: SentMessage, own: Offer, record: Record, mean: Tensor) -> bool:
+        fragment, sample = sent.fragment, sent.values
+        places = self._places[fragment]
+        classifier = self.variates.classifier_in(fragment.fields)
+        if sent.places is None and classifier is not None:
+            self._has_compared_classes = True
+            if opposes(classifier, sent.values, mean, own.weight * own.stretch):
+                return True
+            sample = sent.values[places]
+        # The inner momentum of a slow machine lasts for more rounds.
+        steps = min(offer.steps for offer in record.counted)
+        self.variates.evidence.add(fragment.names[0], sample, mean[places], max(steps, 1))
+        return float(self.variates.evidence.cosine) > THRESHOLD
+
+    def _decide(self, sent: SentMessage, own: Offer, record: Record, mean: Tensor) -> None:
         others_correct = any(offer.variates is not None for offer in record.counted)
-        if others_correct or float(self.variates.evidence.cosine) > THRESHOLD:
+        if others_correct or self._data_differ(sent, own, record, mean):
             self.variates.switch_on()
             self.client.say(f"step {record.reached}: {self.variates.notice}")
 

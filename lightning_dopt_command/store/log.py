@@ -163,7 +163,7 @@ class Offer:
     unmoved: str = ""
     """The ranges of the pieces that count as zero, from format 3 on; see :mod:`.unmoved`."""
     variates: int | None = None
-    """The step of the last update of the site's control variates for these tensors; ``None`` if it takes none."""
+    """The step of the last update of the site's control variates for these tensors; ``None`` until they are switched on."""
     reports: bool = False
     """Whether the site has uploaded the sizes of its gradients, for the control variates."""
     latency: float = 0.0
@@ -428,6 +428,11 @@ class Record:
             return self.reached
         step = self.calendar.last_step()
         return int(step) if math.isfinite(step) else None
+
+    @property
+    def has_variates(self) -> bool:
+        """Whether several sites have trained with control variates."""
+        return len({offer.number for offer in self.counted if offer.variates is not None}) > 1
 
     @property
     def is_written(self) -> bool:

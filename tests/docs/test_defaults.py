@@ -47,7 +47,7 @@ def test_the_command_keeps_baselines_and_continues_after_a_failure(tmp_path, mon
     (tmp_path / "runs.json").write_text('{"ddp": 1, "slow_link": 2}')
     calls = []
 
-    def call(words):
+    def call(words, env):
         calls.append((words[-1], tables.stored("runs")))
         fails = len(calls) == 2
         if fails:

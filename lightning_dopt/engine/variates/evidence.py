@@ -1,6 +1,7 @@
 """Tell from a sample of the messages whether the data of this replica differ from those of the others.
 
 With equal data, a replica departs from the mean by noise, in a new direction each time. With its own data it keeps a direction.
+That takes many rounds to show. Different classes show in the first one, in which replicas pull a classifier opposite ways.
 """
 
 from __future__ import annotations
@@ -20,6 +21,11 @@ LAG = 32
 """Steps between two departures that are compared. The inner momentum has forgotten the first by then."""
 THRESHOLD = 0.2
 """The mean cosine of departures above which the data differ."""
+FIRST_STEPS = 64
+"""Steps in which equal data move a classifier one way. Later on, noise can make the changes of replicas oppose each other."""
+_STANDARD_ERRORS = 4.0
+_LEAST_OPPOSITION = 0.05
+"""The mean cosine of a classifier's rows must be below zero by so many standard errors, and by this."""
 _RATE = 0.125
 """Weight of the newest cosine in that mean, which begins at zero."""
 _TINY = 1e-30
@@ -35,6 +41,22 @@ def places_in(fields: Sequence[Field]) -> Tensor:
         places.append(field.offset + torch.randint(field.numel, (count,), generator=generator, device="cpu"))
     distinct: Tensor = torch.unique(torch.cat(places))
     return distinct
+
+
+def opposes(classifier: Field, own: Tensor, mean: Tensor, weight: float) -> Tensor:
+    """Return whether a replica has moved a classifier against the other replicas, by more than chance would.
+
+    Args:
+        classifier: The weight of the output layer, with a row for each class.
+        own: The replica's message as the others have decoded it.
+        mean: The mean message.
+        weight: The replica's weight in that mean.
+    """
+    own = classifier.of(own).float()
+    others = classifier.of(mean).float() - weight * own
+    cosines = (own * others).sum(1) / (own.norm(dim=1) * others.norm(dim=1) + _TINY)
+    standard_error = cosines.std() / math.sqrt(len(cosines))
+    return cosines.mean() < -(_STANDARD_ERRORS * standard_error).clamp(min=_LEAST_OPPOSITION)
 
 
 class Evidence:

@@ -14,6 +14,8 @@ from lightning_dopt.sync.what import matches
 
 SHALLOW = 3
 """A network of at most so many linear layers is corrected as a whole."""
+CLASSES = range(4, 2049)
+"""Rows of a classifier whose first change tells much. With fewer, chance decides; with more, most classes are in no batch."""
 
 
 def corrected(names: Sequence[str], sender: Sender, patterns: Sequence[str] | None) -> list[str]:
@@ -29,9 +31,8 @@ def corrected(names: Sequence[str], sender: Sender, patterns: Sequence[str] | No
                 f"BoundedNesterov(corrected={patterns!r}): matches no trained parameter outside of tables"
             )
         return chosen
-    weights = [name for name in names if len(sender.shapes[name]) > 1]
-    # Adapters belong to hidden layers.
-    linear = [name for name in weights if len(sender.shapes[name]) == 2 and "lora_" not in name]
+    weights = _weights(names, sender)
+    linear = [name for name in weights if _is_linear(name, sender)]
     if linear == weights and 0 < len(linear) <= SHALLOW:
         return list(names)
     outputs = [name for name in linear if sender.role(name) == "head"]
@@ -39,3 +40,19 @@ def corrected(names: Sequence[str], sender: Sender, patterns: Sequence[str] | No
         outputs = [name for name in weights[-1:] if name in linear]
     biases = [name.removesuffix("weight") + "bias" for name in outputs]
     return [name for name in names if name in outputs or name in biases]
+
+
+def classifier(names: Sequence[str], sender: Sender) -> str | None:
+    """Return the weight of the last layer, if that may be a classifier."""
+    for name in _weights(names, sender)[-1:]:
+        if _is_linear(name, sender) and sender.role(name) != "head" and sender.shapes[name][0] in CLASSES:
+            return name
+    return None
+
+
+def _weights(names: Sequence[str], sender: Sender) -> list[str]:
+    return [name for name in names if len(sender.shapes[name]) > 1]
+
+
+def _is_linear(name: str, sender: Sender) -> bool:
+    return len(sender.shapes[name]) == 2 and "lora_" not in name  # adapters belong to hidden layers

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt.comm.world import Comm, Pending, World
-from lightning_dopt.engine.variates.evidence import THRESHOLD, places_in
+from lightning_dopt.engine.variates.evidence import THRESHOLD, opposes, places_in
 from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report
 from lightning_dopt.flat.slots import Lane
 
@@ -32,6 +32,7 @@ class LaneVariates:
         self.turn = turn
         self.parts = parts
         self.fields = variates.fields_in(lane.fields)
+        self._classifier = variates.classifier_in(lane.fields)
         self._device = lane.live.device
         self._places = places_in(variates.watched_in(lane.fields)).to(self._device)
         self._name = lane.fields[0].name
@@ -52,6 +53,8 @@ class LaneVariates:
             variates.switch_on()
         self._sample = None if variates.is_on else message[self._places]
         self._has_arrived = self._shared is not None
+        if round_ == 0 and self._classifier is not None and not variates.is_on:
+            return True
         if variates.is_on and not self.fields:
             return False
         if self._has_arrived:
@@ -62,6 +65,7 @@ class LaneVariates:
             self._to_share = report(self.fields, variates.summaries(self.fields), message)
             self._to_share[-len(self.fields) :] /= self.parts
             self._reports += 1
+            self._has_arrived = self._common is None  # the variates cannot begin without it, so this round waits
         elif is_turn and round_ >= REPORT_EVERY:
             self._to_share = message.new_zeros(1).float() + variates.evidence.cosine
         return variates.is_on
@@ -85,7 +89,13 @@ class LaneVariates:
             variates.update(self.fields, own, mean, self._common)
         elif self._sample is not None and not variates.is_on:
             variates.evidence.add(self._name, self._sample, mean[self._places], steps)
+            if own is not None and self._classifier is not None:
+                yield from self._decide_at_once(opposes(self._classifier, own, mean, 1 / self.world.size))
         self._sample = None
+
+    def _decide_at_once(self, classes_differ: Tensor) -> Comm[None]:
+        self._shared = self.world.all_reduce_max(classes_differ.float().view(1), LABEL)
+        yield from self._take_shared()
 
     def _take_shared(self) -> Comm[None]:
         yield from self.wait_pending()

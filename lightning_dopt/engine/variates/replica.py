@@ -22,8 +22,10 @@ from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.units import as_bytes
 
-RATE = 0.08
+RATE = 0.1
 """The step of a variate in a round, in units of the gradient's size."""
+ONE_LAYER_RATE = 0.2
+"""The same if only one layer is corrected, so that no other layer's variate disturbs it."""
 LEAK = 0.002
 """The share of a variate that is forgotten in a round. It removes what rounding and changing weights add to their sum."""
 REPORT_EVERY = 4
@@ -61,6 +63,8 @@ class ControlVariates:
         self.evidence = Evidence()
         self.values: dict[str, Tensor] = {}
         self._sender = sender
+        self._classifier = layers.classifier(list(self._watched), sender) if patterns is None else None
+        self._rate = ONE_LAYER_RATE if sum(p.dim() > 1 for p in self.parameters.values()) == 1 else RATE
         self._optimizers = list(optimizers)
         self._names = {id(p): name for name, p in self.parameters.items()}
         self._summaries: dict[str, Tensor] = {}
@@ -102,8 +106,8 @@ class ControlVariates:
         return variates
 
     @property
-    def _numel(self) -> int:
-        return sum(p.numel() for p in self.parameters.values())
+    def _nbytes(self) -> int:
+        return torch.float32.itemsize * sum(p.numel() for p in self.parameters.values())
 
     def watched_in(self, fields: Iterable[Field]) -> list[Field]:
         """Return those tensors of a message that tell whether the data differ."""
@@ -113,11 +117,15 @@ class ControlVariates:
         """Return those tensors of a message that have variates."""
         return [field for field in fields if field.name in self.parameters]
 
+    def classifier_in(self, fields: Iterable[Field]) -> Field | None:
+        """Return the tensor of a message that tells at once whether the classes differ, if it has one."""
+        return next((field for field in fields if field.name == self._classifier), None)
+
     @property
     def notice(self) -> str:
         """The line that tells the user why they were switched on."""
         return (
-            f"the machines have different data, so each now corrects its gradients, with {as_bytes(4 * self._numel)} more memory; "
+            f"the machines have different data, so each now corrects its gradients, with {as_bytes(self._nbytes)} more memory; "
             "outer=BoundedNesterov(control_variates=False) turns that off"
         )
 
@@ -129,7 +137,7 @@ class ControlVariates:
         self.evidence = Evidence()
         for device in {p.device for p in self.parameters.values()}:
             memory = device_memory(device)
-            self.on_host |= memory is not None and not fits(4 * self._numel, memory)
+            self.on_host |= memory is not None and not fits(self._nbytes, memory)
         self.follow(self._optimizers)
 
     def follow(self, optimizers: Sequence[Optimizer]) -> None:
@@ -214,7 +222,7 @@ class ControlVariates:
             departure = field.of(own).sub_(field.of(mean)).div_(size)
             step = scales.scale_(departure, summary).nan_to_num_(0.0, 0.0, 0.0)
             variate = self.variate(field.name)
-            variate.mul_(1.0 - LEAK).add_(step.to(variate.device), alpha=RATE)
+            variate.mul_(1.0 - LEAK).add_(step.to(variate.device), alpha=self._rate)
 
     def variate(self, name: str) -> Tensor:
         """Return the variate of a parameter, which begins at zero."""
