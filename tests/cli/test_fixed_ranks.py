@@ -3,8 +3,10 @@
 import hashlib
 import json
 import os
+import re
 import sys
 import time
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import torch
@@ -12,9 +14,10 @@ from safetensors.torch import load_file
 
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt_command.overview.commands import command
-from tests.support import device_tools
+from tests.support import device_tools, relayed_ranks, slow_command
 from tests.support.relayed_ranks import bad_link, results_of
 from tests.support.relayed_ranks import machines as machines
+from tests.support.slow_command import _nodes, needs_nodes  # noqa: F401
 
 pytestmark = [pytest.mark.trainer, pytest.mark.timeout(400)]
 SHARDED = ["sharded"] if torch.__version__ >= "2.9" else []
@@ -35,6 +38,7 @@ def exported_hash(machine):
 
 def test_each_family_equals_plain_gloo_through_resets(machines):
     exact = ["gossip", "powersgd", "diloco", "sparkle", "pipeline", "zeroth_order", *SHARDED, "attach", "fabric"]
+    exact += ["sequence_parallel", "tensor_parallel", "expert_parallel"] if SHARDED else []
     timed = ["async_gossip", "async_local"]
     job = {"strategies": exact + timed}
     host = machines.host(3, job)
@@ -47,6 +51,20 @@ def test_each_family_equals_plain_gloo_through_resets(machines):
     for name in timed:
         assert len({result.pop(name) for result in relayed}) == 1
     assert relayed == machines.over_plain_gloo(3, {"strategies": exact})
+
+
+@needs_nodes
+def test_behind_nat_each_family_equals_plain_gloo_through_resets_and_a_death(machines):
+    exact = ["gossip", "powersgd", "diloco", "sparkle", "pipeline", "zeroth_order", *SHARDED]
+    job = json.dumps({"strategies": [*exact, "async_gossip", "async_local"], "faults": {}})
+    node = [sys.executable, "-m", "tests.support.relayed_node", job]
+    nodes = slow_command.start(machines.folder, "-n", "3", "--nat", "--timeout", "300", "--", *node)
+    said = nodes.communicate()
+    assert nodes.returncode == 0, said
+    found = [json.loads((machines.folder / name / "result.json").read_text()) for name in "abc"]
+    for name in ("async_gossip", "async_local"):
+        assert len({result.pop(name) for result in found}) == 1
+    assert sorted(found, key=lambda result: result["rank"]) == machines.over_plain_gloo(3, {"strategies": exact})
 
 
 def test_all_ranks_restart_from_the_last_checkpoint_after_a_crash_in_any_fit(machines):
@@ -86,7 +104,7 @@ def test_killed_machines_return_with_their_numbers(machines):
     assert steps_of(c, "gossip").count(0) == 1
 
 
-def test_status_stop_and_export(machines):
+def test_status_watch_stop_and_export(machines):
     job = {"strategies": ["gossip"], "steps": 14}
     host = machines.host(2, job | {"faults": {"gossip 3": "wait"}})
     other = machines.join("b", job)
@@ -95,6 +113,10 @@ def test_status_stop_and_export(machines):
     while len((facts := json.loads(command("status", [there, "--json"])))["machines"]) < 2:
         time.sleep(0.1)
     assert {(each["name"], each["state"]) for each in facts["machines"]} == {("a", "training"), ("b", "training")}
+    watch = machines.start("watch", ["-m", "lightning_dopt_command", "watch", there, "--port", 0], {})
+    page = re.search(r"http://localhost:\d+", watch.says("http://localhost:").said)[0]
+    with build_opener(ProxyHandler({})).open(page) as answer:
+        assert "The machines are fixed ranks" in answer.read().decode()
     assert "save and stop" in command("stop", [there])
     results_of([host, other])
     facts = json.loads(command("status", [here, "--json"]))
@@ -150,10 +172,23 @@ def test_sealed_ranks_at_a_host_that_only_serves_listen_on_loopback_and_take_no_
     [
         (1, {"strategies": ["gossip"]}, "start `dopt host` with --machines N"),
         (2, {"strategies": ["gossip"], "nodes": 3}, "leave num_nodes out"),
+        (2, {"strategies": ["tolerant"]}, "all fixed ranks restart if one fails"),
+        (2, {"strategies": ["nccl"]}, "gloo between machines and NCCL within one"),
     ],
 )
-def test_a_wrong_number_of_machines_is_refused(machines, count, job, line):
+def test_what_cannot_span_the_machines_is_refused(machines, count, job, line):
     machines.host(count, job).ends(1).says(line)
+
+
+def test_ddp_is_refused_before_its_first_step(machines):
+    script = (
+        "from lightning.pytorch import Trainer\n"
+        "from lightning.pytorch.demos.boring_classes import BoringModel\n"
+        "Trainer(strategy='ddp', accelerator='cpu', devices=1, max_steps=1).fit(BoringModel())\n"
+    )
+    listen = ["--port", machines.port, "--bind", "127.0.0.1", "--machines", 2]
+    host = machines.start("a", [relayed_ranks.__file__, "host", *listen, "--", sys.executable, "-c", script], {})
+    host.ends(1).says("RefusalError: DDPStrategy: cannot join the run")
 
 
 @pytest.mark.parametrize(

@@ -67,9 +67,10 @@ async def appeared(store, key):
 
 
 class Relay:
-    """Forwards connections to a port of loopback, and counts their bytes. As a ``proxy`` it first expects ``CONNECT``."""
+    """Forwards connections to a port, and counts their bytes. As a ``proxy`` it first expects ``CONNECT``."""
 
-    def __init__(self, target, proxy=False):
+    def __init__(self, target, proxy=False, host=LOOPBACK):
+        self.host = host
         self.target, self.proxy = target, proxy
         self.heads = []
         self.bytes = {"up": 0, "down": 0}
@@ -120,7 +121,7 @@ class Relay:
             if self.proxy:
                 self.heads.append((await reader.readuntil(b"\r\n\r\n")).decode())
                 writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
-            far_reader, far_writer = await asyncio.open_connection(LOOPBACK, self.target)
+            far_reader, far_writer = await asyncio.open_connection(self.host, self.target)
             writers.append(far_writer)
             await asyncio.gather(
                 self._pump("up", reader, far_writer, writer), self._pump("down", far_reader, writer, writer)

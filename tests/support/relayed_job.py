@@ -107,12 +107,22 @@ class Observer(Callback):
 
 def fit(name):
     module, data = Regression(), loader()
+    if name == "tensor_parallel":
+        module.model = nn.Sequential(nn.Linear(24, 24), nn.Tanh(), nn.Linear(24, 24))
     if name == "sparkle":
         module, data = TwoLevels(), {"lower": data, "upper": loader()}
     made = {
         "powersgd": lambda: dopt.ReplicaStrategy(dopt.plans.powersgd(2)),
+        "tolerant": lambda: dopt.GossipStrategy(on_lost_peer="continue"),
+        "nccl": lambda: dopt.GossipStrategy(process_group_backend="nccl"),
         "diloco": lambda: dopt.ReplicaStrategy(dopt.plans.diloco(3, within=given["devices"])),
     }
+    if name.endswith("_parallel"):
+        from tests.contracts.subjects import SUBJECTS
+
+        SUBJECTS[name].adapt(module)
+        made[name] = SUBJECTS[name].make
+        made["sequence_parallel"] = lambda: SUBJECTS[name].make(size=3)
     Trainer(
         strategy=made[name]() if name in made else name,
         accelerator=given["accelerator"],

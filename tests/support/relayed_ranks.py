@@ -97,10 +97,10 @@ def machines(tmp_path):
 
 
 @contextmanager
-def bad_link(port, reset_every):
+def bad_link(port, reset_every, **target):
     """Yield a way to a port that resets all its connections after so many bytes."""
     loop = asyncio.new_event_loop()
-    link = loop.run_until_complete(Relay(port).__aenter__())
+    link = loop.run_until_complete(Relay(port, **target).__aenter__())
     link.reset_every = reset_every
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
