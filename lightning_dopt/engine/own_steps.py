@@ -19,6 +19,9 @@ from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Blocking, Rebase
 
+DTYPE = torch.bfloat16
+"""Of the part of a change that own steps have made."""
+
 
 def suit(plan: Plan) -> bool:
     """Return whether the rounds of a plan are like those of ``slow_link``, which keep the steps since a send."""
@@ -40,7 +43,7 @@ def is_due(sync: Sync, sender: Sender, steps: int, leaves: bool) -> bool:
 
 def no_change(anchor: Tensor) -> Tensor:
     """Return the first ``treated`` of :func:`take`. Its rounding only moves a little of the change to the next own step."""
-    return torch.zeros_like(anchor, dtype=torch.bfloat16)
+    return torch.zeros_like(anchor, dtype=DTYPE)
 
 
 def take(

@@ -27,6 +27,8 @@ from .results import Result
 
 PATIENCE = 4
 """Rounds of a fragment that a holder may miss."""
+WEIGHT_RATE = 0.25
+"""How fast a machine's usual weight follows its weight in each round."""
 MOST_REPORTS = 8
 """Reports of a round that are read."""
 
@@ -42,6 +44,8 @@ class _Standing:
     missed: int = 0
     common: Tensor | None = None
     """The mean of the last reports."""
+    weight: float = 0.0
+    """This machine's usual weight, in units of an equal share."""
 
 
 class SentMessage:
@@ -179,11 +183,17 @@ class SiteVariates:
             self._miss(fragment)
             return
         fields = self.variates.fields_in(fragment.fields)
-        self.variates.update(fields, sent.values.mul_(own.stretch), mean, common)
+        # The weights of rounds differ, as after an outage. These factors keep the sum at zero under the usual weights.
+        weight = own.weight * len(steps)
+        before = standing.weight or weight
+        usual = before + WEIGHT_RATE * (weight - before)
+        self.variates.update(fields, sent.values.mul_(own.stretch), mean, common, before / usual, weight / usual)
         self.changed.update(each.name for each in fields)
         # After a change of the holders all count from zero, so that they report in the same rounds.
         updates = standing.updates if len(set(steps.values())) == 1 else 0
-        self._standings[fragment.names[0]] = _Standing(record.step, sorted(steps), updates + 1, common=common)
+        self._standings[fragment.names[0]] = _Standing(
+            record.step, sorted(steps), updates + 1, common=common, weight=usual
+        )
 
     def _miss(self, fragment: FlatFragment) -> None:
         standing = self._standing(fragment)

@@ -6,11 +6,12 @@ import pytest
 import torch
 
 import lightning_dopt as dopt
+from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.variates import layers, scales
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.shaping import Message, Sender
-from tests.support.own_data import SHAPES, adam, error, gradients, imbalance, plan, simulation, start
+from tests.support.own_data import SHAPES, adam, class_gradients, error, gradients, imbalance, plan, simulation, start
 
 
 def equal(first, second):
@@ -125,7 +126,7 @@ def test_forcing_them_where_they_cannot_work_is_refused():
 
 
 def test_own_steps_follow_their_formula_until_a_fragment_leaves():
-    run = simulation(plan(32, bound=None, first_share=1.0, own_gain=1.5)).run(48)
+    run = simulation(plan(32, bound=None, first_share=1.0, first_gain=1.0, own_gain=1.5, own_bound=1.0)).run(48)
     weights = {name: tensor.requires_grad_() for name, tensor in start().items()}
     earlier = start()
     optimizer = adam(weights.values())
@@ -143,6 +144,40 @@ def test_own_steps_follow_their_formula_until_a_fragment_leaves():
     assert unsent
     for name in unsent:
         assert (run.replicas[0][name] - weights[name]).norm() < 0.02 * weights[name].norm()
+
+
+def test_the_largest_change_so_far_limits_the_gain_of_own_steps():
+    rule = dopt.outer.BoundedNesterov()
+    peaks = {}
+
+    def gain(row_norm, period=16):
+        change = row_norm * torch.eye(8)
+        rule.own_step("w", change, Sender("adam"), 10_000, period, peaks)
+        return float(change[0, 0]) / row_norm
+
+    assert [gain(0.01), gain(0.04), gain(0.001)] == pytest.approx([2.0, 1.6, 1.6], rel=1e-3)
+    gain(torch.inf)
+    assert [gain(0.1), gain(0.001), gain(0.001, period=32)] == pytest.approx([1.0, 1.0, 1.28], rel=1e-3)
+
+
+@pytest.mark.parametrize("bits", [4, 1])
+@pytest.mark.parametrize("differ", [False, True])
+def test_different_classes_switch_them_on_in_the_first_round(differ, bits):
+    def backward(rank, replica, step):
+        for name, gradient in zip(SHAPES, class_gradients(replica, rank, step, differ), strict=True):
+            replica[name].grad = gradient
+
+    run = dopt.Simulation(dopt.plans.slow_link(8, fragments=4, overlap=2, bits=bits), 2, start, backward, adam).run(24)
+    assert [bool(engine.variates.values) for engine in run.engines] == [differ] * 2
+
+
+@pytest.mark.parametrize(("has_variates", "momentum"), [(False, 0.7), (True, 0.49)])
+def test_variates_lower_the_momentum_and_a_bounded_change_is_still_averaged(has_variates, momentum):
+    lane = simulation(plan(ramp=1, control_variates=has_variates)).run(24).engines[0].runners[0].lanes[0]
+    assert lane.optimizer.param_groups[0]["momentum"] == pytest.approx(momentum)
+    changes = {"large": torch.ones(1)}
+    lane.sync.outer.shape(changes, lane.sender, Message(lane.optimizer, 8, False, True))
+    assert lane.sync.outer.lr * float(changes["large"]) / (1 - momentum) == pytest.approx(1.0)
 
 
 def test_short_rounds_have_no_own_steps():
@@ -171,3 +206,24 @@ def test_adapters_begin_with_a_higher_gain(first_edition, ratio):
         changes, Sender("adam", first_edition=first_edition), Message(rule.build([torch.zeros(1)]), 8, False, True)
     )
     assert float(changes["q.lora_A.weight"] / changes["q.weight"]) == pytest.approx(ratio, rel=1e-4)
+
+
+def test_a_forecast_counts_the_memory_of_own_steps():
+    short, long = (forecast(plan(steps), 2, SHAPES, steps=64).memory for steps in (8, 32))
+    assert "own steps" not in short
+    assert long["own steps"] == 2 * 4 * 32 * 32
+
+
+def test_they_add_under_three_percent_to_the_bytes_of_one_bit():
+    def sent(control_variates):
+        def weights(rank):
+            return {name: torch.zeros(512, 512) for name in SHAPES}
+
+        def backward(rank, replica, step):
+            for weight in replica.values():
+                weight.grad = torch.ones_like(weight)
+
+        rounds = dopt.plans.slow_link(8, bits=1, outer=dopt.outer.BoundedNesterov(control_variates=control_variates))
+        return dopt.Simulation(rounds, 2, weights, backward, adam).run(40).worlds[0].ledger.total
+
+    assert 1 < sent(True) / sent(False) < 1.03

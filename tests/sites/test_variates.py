@@ -1,6 +1,7 @@
 """Control variates and own outer steps where machines differ, come and go."""
 
 import asyncio
+from functools import partial
 
 import pytest
 import torch
@@ -11,13 +12,17 @@ from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.variates import SiteVariates
+from lightning_dopt_command.store.client import now
 from tests.support.hosted_scripts import ddp, hosted
-from tests.support.own_data import SHAPES, adam, error, gradients, imbalance, plan, simulation, start
+from tests.support.own_data import SHAPES, adam, class_gradients, error, gradients, imbalance, plan, simulation, start
+from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Run, Tensors
 from tests.support.virtual_store import VirtualStore, run_virtually
 
 
-async def machine(run, number, samples=4, after=0, dies_at=None, store=None, each_step=lambda site: None):
+async def machine(
+    run, number, samples=4, after=0, dies_at=None, store=None, each_step=lambda site: None, gradients=gradients
+):
     await asyncio.sleep(after + number / 1000)
     weights = start()
     optimizer = adam(weights.values())
@@ -54,10 +59,9 @@ def variates_after(*machines):
 
 
 def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero():
-    run = Run(plan(), 200, tensors=start)
+    run = Run(plan(), 320, tensors=start)
     variates = variates_after(machine(run, 0), machine(run, 1, samples=12), machine(run, 2, after=120))
-    # Weights differ a little from round to round.
-    assert imbalance(variates, [4, 12, 4]) < 0.03
+    assert imbalance(variates, [4, 12, 4]) < 1e-3
     assert sum("have different data" in line for line in run.said) == 3
 
 
@@ -76,6 +80,40 @@ def test_by_default_only_the_output_layer_has_them():
     for first, second in (hosted, fixed):
         assert list(first.values) == ["layers.3.weight"]
         torch.testing.assert_close(first.values["layers.3.weight"], -second.values["layers.3.weight"])
+
+
+@pytest.mark.parametrize("differ", [False, True])
+def test_different_classes_switch_them_on_in_the_first_round(differ):
+    run = Run(dopt.plans.slow_link(), 36, tensors=start, options={"min_sites": 2})
+    machines = [machine(run, number, gradients=partial(class_gradients, differ=differ)) for number in range(2)]
+    assert [bool(each.values) for each in variates_after(*machines)] == [differ] * 2
+
+
+def test_all_machines_lower_the_momentum_alike_also_one_that_comes_late():
+    run = Run(plan(ramp=1), 160, tensors=start)
+
+    async def story():
+        return await asyncio.gather(machine(run, 0), machine(run, 1), machine(run, 2, after=120))
+
+    first, *others = run_virtually(story())
+    for anchor in first.history.anchors.values():
+        assert anchor.optimizer.param_groups[0]["momentum"] == pytest.approx(0.7 * (1 - 0.3 / 1.5**0.5))
+    for other in others:
+        torch.testing.assert_close(other.weights.tensors, first.weights.tensors, rtol=0, atol=0)
+
+
+def test_after_an_outage_they_add_up_to_zero_again():
+    run = Run(plan(control_variates=True), 440, tensors=start, bucket=HostBucket())
+    links = [HostLink(run.bucket), HostLink(run.bucket, outages=[(60, 200)])]
+    had_variates = {}
+
+    def note(site):
+        had_variates[round(now(), -1)] = bool(site.variates.variates.values)
+
+    variates = variates_after(machine(run, 0, store=links[0]), machine(run, 1, store=links[1], each_step=note))
+    assert had_variates[50]
+    assert not had_variates[180]
+    assert imbalance(variates) < 1e-3
 
 
 def test_the_last_machine_has_none():
@@ -142,3 +180,21 @@ def test_a_trainer_comes_near_ddp_on_hosted_machines_and_on_ranks(tmp_path):
         assert outcomes[0].result == outcomes[1].result
         assert outcomes[0].result - reference < 0.5 * (uncorrected - reference)
         assert "have different data" in str(outcomes[0].said)
+
+
+@pytest.mark.trainer
+def test_the_devices_of_a_hosted_machine_stay_equal(tmp_path):
+    class Checked(Regression):
+        def on_train_batch_end(self, *_):
+            first, second = self.all_gather(self.layers[3].weight.detach())
+            assert torch.equal(first, second)
+
+    def script(machine):
+        module = Checked(machine.number)
+        data = torch.utils.data.DataLoader(torch.arange(1000.0) + 1000 * machine.number)
+        strategy = dopt.SlowLinkStrategy(8, outer=plan(control_variates=True).syncs[0].outer, start_method="fork")
+        machine.trainer(max_steps=160, devices=2, strategy=strategy).fit(module, data)
+        return error(module.state_dict())
+
+    first, second = hosted(script, tmp_path)
+    assert first.result == second.result < 0.8 * error(simulation(plan(control_variates=False)).run(160).replicas[0])

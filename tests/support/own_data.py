@@ -21,6 +21,17 @@ def gradients(tensors, machine, step, differ=True):
     return [tensors[name].detach() - target for name, target in zip(SHAPES, targets, strict=True)]
 
 
+def class_gradients(tensors, machine, step, differ=True):
+    """Those of a linear classifier in each tensor. If the data differ, each of two machines has every other class."""
+    noise = _noise(machine, step)
+    labels = noise[0].argmax(1)
+    if differ:
+        labels = labels // 2 * 2 + machine
+    targets = torch.eye(32)[labels]
+    features = (targets + noise[1]).relu()
+    return [((features @ tensors[name].detach().T).softmax(1) - targets).T @ features / 32 for name in SHAPES]
+
+
 def error(tensors, machines=2):
     """The distance to the optimum of all data, relative to its norm."""
     optimum = sum(0.1 * _noise(machine, -7) for machine in range(machines)) / machines

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, Pending
-from lightning_dopt.engine import Engine
+from lightning_dopt.engine import Engine, own_steps
 from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.checks import ParameterChecks
@@ -136,8 +136,10 @@ class SizedLane(LaneRunner):
         if channel.sums:
             # This creates the codec's warm starts, which count as its memory.
             _summands(channel)
+        has_own_steps = own_steps.is_due(self.sync, self.sender, 1, leaves=True)
         return {
             "anchors": _size(self.anchor),
+            "own steps": own_steps.DTYPE.itemsize * self.lane.numel if has_own_steps else 0,
             "outer optimizer": self._outer_state(),
             "codec memory": _size(self.channel.tensors()) + self._neighbor_copies(),
         }
@@ -359,7 +361,8 @@ class SizedEngine(Engine):
         """Bytes of :meth:`memory` that ``offload="auto"`` can move to the host."""
         lanes = [lane for lane in self.lanes if lane.sync.what.slot == "parameters"]
         copies = [lane.lane.live.nbytes for lane in lanes if lane.copies_live and lane.sync.apply.merge.elementwise]
-        return state_bytes(self.plan, self.parameters) + max(copies, default=0)
+        of_own_steps = sum(lane.memory()["own steps"] for lane in lanes)
+        return state_bytes(self.plan, self.parameters) + of_own_steps + max(copies, default=0)
 
     def memory(self) -> dict[str, int]:
         """Bytes beyond model, gradients and inner optimizer."""

@@ -27,12 +27,11 @@ RATE = 0.1
 ONE_LAYER_RATE = 0.2
 """The same if only one layer is corrected, so that no other layer's variate disturbs it."""
 LEAK = 0.002
-"""The share of a variate that is forgotten in a round. It removes what rounding and changing weights add to their sum."""
+"""The share of a variate that is forgotten in a round. It removes what rounding adds to their sum."""
 REPORT_EVERY = 4
 """Rounds between two reports of the scales."""
-_MEASURE_EVERY = 4
-"""Steps between two gradients that enter the scales."""
-_MEASURE_RATE = 0.15
+_MEASURE_RATE = 0.05
+"""Weight of the newest gradient in the scales."""
 
 
 class ControlVariates:
@@ -185,11 +184,9 @@ class ControlVariates:
     def _measure(self, name: str, gradient: Tensor, loss_scale: Tensor | None) -> None:
         steps = self._steps.get(name, 0)
         self._steps[name] = steps + 1
-        if steps % _MEASURE_EVERY:
-            return
         new = scales.summary(gradient if loss_scale is None else gradient / loss_scale)
         old = self._summary(name)
-        rate = max(_MEASURE_RATE, 1 / (steps // _MEASURE_EVERY + 1))
+        rate = max(_MEASURE_RATE, 1 / (steps + 1))
         self._summaries[name] = old.lerp(new, rate).where(new.sum().isfinite(), old)
 
     def _summary(self, name: str) -> Tensor:
@@ -205,7 +202,15 @@ class ControlVariates:
         return torch.cat([self._summary(field.name) for field in fields])
 
     @torch.no_grad()
-    def update(self, fields: Sequence[Field], own: Tensor, mean: Tensor, common: Tensor) -> None:
+    def update(
+        self,
+        fields: Sequence[Field],
+        own: Tensor,
+        mean: Tensor,
+        common: Tensor,
+        on_old: float = 1.0,
+        on_new: float = 1.0,
+    ) -> None:
         """Follow a round.
 
         Args:
@@ -213,6 +218,8 @@ class ControlVariates:
             own: This replica's message as the others have decoded it. It is overwritten.
             mean: The mean message.
             common: The mean of the replicas' last reports.
+            on_old: A factor on the variates so far.
+            on_new: A factor on the step of this round.
         """
         lengths = [scales.length(field.shape) for field in fields]
         *summaries, squares = torch.split(common.to(own.device, torch.float32), [*lengths, len(fields)])
@@ -222,7 +229,7 @@ class ControlVariates:
             departure = field.of(own).sub_(field.of(mean)).div_(size)
             step = scales.scale_(departure, summary).nan_to_num_(0.0, 0.0, 0.0)
             variate = self.variate(field.name)
-            variate.mul_(1.0 - LEAK).add_(step.to(variate.device), alpha=self._rate)
+            variate.mul_(on_old * (1.0 - LEAK)).add_(step.to(variate.device), alpha=on_new * self._rate)
 
     def variate(self, name: str) -> Tensor:
         """Return the variate of a parameter, which begins at zero."""
