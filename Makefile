@@ -62,6 +62,9 @@ costs: $(STAMP)  ## the same, and write tests/costs.json, which selects the case
 # Whole jobs with pretrained models, which run from the wheel. The hosted one is the tutorial.
 JOBS := tests/recipes/test_main_job.py tests/recipes/test_hosted_job.py tests/recipes/test_use_job.py
 
+# Keep freed memory, since the kernel would clear the pages of large tensors again in each step.
+wheel pretrained: export GLIBC_TUNABLES := glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=2000000000
+
 pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained $(addprefix --ignore=,$(JOBS))
 
@@ -106,6 +109,7 @@ wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, ru
 	$(call share_torch,.venv-wheel)
 	.venv-wheel/bin/python $(INSTALL) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
 		pytest pytest-timeout pytest-rerunfailures scikit-learn
+	$(call quicker_starts,.venv-wheel)
 	cp -r --parents tests README.md docs/tutorial.md pyproject.toml dist  # away from the sources, which would hide the wheel
 	cd dist && ../.venv-wheel/bin/dopt list > /dev/null
 	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py $(JOBS)
