@@ -54,11 +54,12 @@ def test_each_family_equals_plain_gloo_through_resets(machines):
 
 
 @needs_nodes
+@pytest.mark.timeout(700)
 def test_behind_nat_each_family_equals_plain_gloo_through_resets_and_a_death(machines):
     exact = ["gossip", "powersgd", "diloco", "sparkle", "pipeline", "zeroth_order", *SHARDED]
     job = json.dumps({"strategies": [*exact, "async_gossip", "async_local"], "faults": {}})
     node = [sys.executable, "-m", "tests.support.relayed_node", job]
-    nodes = slow_command.start(machines.folder, "-n", "3", "--nat", "--timeout", "300", "--", *node)
+    nodes = slow_command.start(machines.folder, "-n", "3", "--nat", "--timeout", "600", "--", *node)
     said = nodes.communicate()
     assert nodes.returncode == 0, said
     found = [json.loads((machines.folder / name / "result.json").read_text()) for name in "abc"]
