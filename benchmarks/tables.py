@@ -22,7 +22,7 @@ from typing import Any
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 RESULTS = DOCS / "_data" / "results"
 DRAWN_LATER = "DOPT_TABLES_DRAWN_LATER"
-"""Set by ``make tables``, whose benchmarks end while the results of others are incomplete."""
+"""``make tables`` sets this, since one benchmark may end while the results of another are incomplete."""
 MARKED = re.compile(r"(<!-- table: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 

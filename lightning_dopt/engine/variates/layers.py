@@ -15,7 +15,7 @@ from lightning_dopt.sync.what import matches
 SHALLOW = 3
 """A network of at most so many linear layers is corrected as a whole."""
 CLASSES = range(4, 2049)
-"""Rows of a classifier whose first change tells much. With fewer, chance decides; with more, most classes are in no batch."""
+"""Class counts at which one round can show different classes. Fewer are too noisy; with more, most are in no batch."""
 
 
 def corrected(names: Sequence[str], sender: Sender, patterns: Sequence[str] | None) -> list[str]:
