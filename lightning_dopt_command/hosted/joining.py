@@ -76,7 +76,7 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
             # A command that has begun without the host may learn only later that its name is taken.
             if launcher.stopped.is_set() or not launcher.has_taken_name:
                 break
-    await _say_goodbye(place, folder.name)
+    await asyncio.gather(_say_goodbye(place, folder.name), _say_goodbye(place, folder.starting_name))
     return status
 
 

@@ -62,6 +62,7 @@ def test_behind_nat_each_family_equals_plain_gloo_through_resets_and_a_death(mac
     nodes = slow_command.start(machines.folder, "-n", "3", "--nat", "--timeout", "600", "--", *node)
     said = nodes.communicate()
     assert nodes.returncode == 0, said
+    assert "no sign of" not in (machines.folder / "a/log").read_text()
     found = [json.loads((machines.folder / name / "result.json").read_text()) for name in "abc"]
     for name in ("async_gossip", "async_local"):
         assert len({result.pop(name) for result in found}) == 1

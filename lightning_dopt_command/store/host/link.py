@@ -207,6 +207,8 @@ class ClientLink:
 
     async def close(self) -> None:
         """Tell the host that this machine has finished, and end all connections."""
+        if self._name and self._known and self._socket is None:
+            await self._reopen_feed()
         if self._socket is not None and self.silence() < SILENCE:
             socket = self._socket
             with contextlib.suppress(*FAILURES):
@@ -215,6 +217,12 @@ class ClientLink:
         self._keeper.cancel()
         await asyncio.wait([self._keeper])
         await self.dialer.close()
+
+    async def _reopen_feed(self) -> None:
+        """Try at once to replace a feed that was reset. Do not wait for a host that counts as away."""
+        self._dialed = -math.inf
+        self._failure = None
+        await self.until(lambda: self._socket is not None or self._failure is not None, SILENCE - self.silence())
 
     def _clock(self) -> float:
         """Return the seconds for which this event loop has been awake. A pause of this process is not the host's silence."""

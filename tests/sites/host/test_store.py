@@ -190,6 +190,19 @@ def test_visitors_are_the_named_clients_that_have_not_said_goodbye(host, invitat
     asyncio.run(use())
 
 
+def test_a_client_says_goodbye_just_after_a_reset(host, invitation):
+    async def use():
+        async with Relay(host.port) as relay:
+            async with client(invitation.at(relay.address), "b") as store:
+                await store.keys("rounds")
+                assert set(host.visitors()) == {"b"}
+                relay.reset()
+                await until(lambda: store._link._socket is None)
+            assert not host.visitors()
+
+    asyncio.run(use())
+
+
 def test_each_failure_has_its_own_line_without_the_secret(invitation):
     async def failure(wrong):
         async with client(wrong) as store:
