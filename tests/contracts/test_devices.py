@@ -15,6 +15,8 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketch
 from lightning_dopt.engine.drift import Drift
+from lightning_dopt.engine.variates.replica import REPORT_EVERY
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.strategies.pipeline.runtime.links import AQSGD, Clapping, Direct, MessageInfo, Plain, Spec
 from tests.support.device_plans import PARTS, accepted, plan_of, world_size
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
@@ -24,6 +26,8 @@ pytestmark = MARKS
 SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
 READS = {"l-greco", "byte budget", "choco budget", "l_greco", "dilocox", "fedce", "fedzip"}
 """Methods that choose by values, which the host reads once per round."""
+DECIDES_ONCE = {"slow_link"}
+"""Methods whose ranks each read one number after the first round: whether their classes differ."""
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +90,28 @@ def on_both(place, name):
 def test_methods(device, name):
     (((there, reads), (here, _)),) = device.run(on_both, 1, DEVICE, name)
     torch.testing.assert_close(there, here, rtol=0, atol=1e-5)
-    assert reads == 0 or name in READS
+    if name in DECIDES_ONCE:
+        assert reads == world_size(plan_of(name))
+    else:
+        assert reads == 0 or name in READS
+
+
+def reads_of_the_default(rounds, **options):
+    """The reads of each rank in later rounds of four steps."""
+    plan = dopt.plans.slow_link(4, fragments=1, outer=BoundedNesterov(**options))
+    run = simulation(plan, DEVICE)
+    run.run(4 * REPORT_EVERY)
+    before = waits()[0]
+    run.run(4 * rounds)
+    return (waits()[0] - before) / world_size(plan)
+
+
+def reads_for_variates(place, rounds):
+    return reads_of_the_default(rounds) - reads_of_the_default(rounds, control_variates=False)
+
+
+def test_watching_for_different_data_takes_one_read_in_several_rounds(device):
+    assert device.run(reads_for_variates, 1, DEVICE, 3 * REPORT_EVERY) == [3]
 
 
 def optimized(place, name):
