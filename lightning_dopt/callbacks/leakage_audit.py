@@ -44,7 +44,7 @@ class LeakageAudit(Callback):
         samples: Number of samples that are reconstructed, at most.
         tv: Weight of total variation, which prefers smooth images, such as 0.01.
         iterations: Steps of each reconstruction. Each takes about four backward passes.
-        folder: Where to write pictures of originals and reconstructions, ``audit-STEP.png``. They show training data. ``None``
+        folder: Where to write figures of originals and reconstructions, ``audit-STEP.png``. They show training data. ``None``
             writes none.
         generator: Also search among the outputs of this generator (GIFD).
 

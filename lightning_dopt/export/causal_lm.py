@@ -28,7 +28,7 @@ def describe(
         model: A model of ``transformers``, with or without one adapter of ``peft``.
         tokenizer: Is exported with it.
         prefix: Prefix of the model's entries in the state dict of the ``LightningModule``.
-        files: Are exported with it, such as the settings of a processor of pictures.
+        files: Are exported with it, such as the settings of a processor of images.
         merge: Export a whole model, with its plain LoRA adapter added to the weights. Checkpoints must hold all of them.
     """
     adapter = getattr(model, "peft_config", {}).get(ADAPTER)

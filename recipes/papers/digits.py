@@ -28,7 +28,7 @@ def _shuffled() -> tuple[Tensor, Tensor]:
 
 
 def digits(split: Literal["train", "test", "all"] = "train") -> tuple[Tensor, Tensor]:
-    """Return pixels in [0, 1] of shape (pictures, 64), and labels. The split is the same for every seed."""
+    """Return pixels in [0, 1] of shape (images, 64), and labels. The split is the same for every seed."""
     part = {"train": slice(HELD_OUT, None), "test": slice(HELD_OUT), "all": slice(None)}[split]
     pixels, labels = _shuffled()
     return pixels[part].clone(), labels[part].clone()
@@ -38,9 +38,9 @@ class Digits(LightningDataModule):
     """Batches of pixels and labels.
 
     Args:
-        batch_size: Pictures per rank and step.
+        batch_size: Images per rank and step.
         wrong_labels: The share of the training labels that are drawn at random.
-        numbered: Add the index of each training picture as the third entry of its batch.
+        numbered: Add the index of each training image as the third entry of its batch.
     """
 
     def __init__(self, batch_size: int = 64, wrong_labels: float = 0.0, *, numbered: bool = False) -> None:
@@ -48,7 +48,7 @@ class Digits(LightningDataModule):
         self.batch_size, self.wrong_labels, self.numbered = batch_size, wrong_labels, numbered
 
     def train_dataloader(self) -> DataLoader:
-        """1,437 pictures, shuffled."""
+        """1,437 images, shuffled."""
         (pixels, labels), generator = digits(), torch.Generator().manual_seed(0)
         drawn = torch.rand(len(labels), generator=generator) < self.wrong_labels
         labels = torch.where(drawn, torch.randint(CLASSES, labels.shape, generator=generator), labels)
@@ -56,7 +56,7 @@ class Digits(LightningDataModule):
         return DataLoader(TensorDataset(pixels, labels, *indices), self.batch_size, shuffle=True)
 
     def val_dataloader(self) -> DataLoader:
-        """360 other pictures."""
+        """360 other images."""
         return DataLoader(TensorDataset(*digits("test")), HELD_OUT)
 
 

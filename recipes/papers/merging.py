@@ -240,7 +240,7 @@ def main(arguments: list[str] | None = None) -> list[Curve]:
         given.out.mkdir(parents=True, exist_ok=True)
         print(f"drawn in {os.path.relpath(plot(curves, given.out / 'merging.png'))}")
     except ImportError:
-        print("No picture: pip install matplotlib")
+        print("No figure: pip install matplotlib")
     return curves
 
 

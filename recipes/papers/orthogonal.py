@@ -1,6 +1,6 @@
 """``dopt recipes run orthogonal``: a network with an orthonormal hidden layer, trained by gossip.
 
-Four processes on a ring train ``64 -> 64 (orthogonal) -> 10`` on scikit-learn's digits; each process has pictures of few
+Four processes on a ring train ``64 -> 64 (orthogonal) -> 10`` on scikit-learn's digits; each process has images of few
 classes only. Plain gossip of the hidden layer would leave the orthogonal matrices at the first step. ``Stiefel`` keeps every
 rank's matrix on the manifold after every step, and with gradient tracking before it that is Riemannian gradient tracking.
 A second run is the same without the constraint. Prints the accuracy of the mean model and the distance ``||W'W - I||`` of the
@@ -66,7 +66,7 @@ class Turned(LightningModule):
         self.head = nn.Linear(64, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of pictures with 64 pixels."""
+        """Logits of images with 64 pixels."""
         logits: Tensor = self.head(functional.relu(self.turn(x)))
         return logits
 

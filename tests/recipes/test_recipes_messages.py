@@ -27,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
         ("cacl", "--steps 1", "contrastive"),
         ("determinant", "--episodes 5", "no communication"),
         ("diffcp", "--steps 1", "regression, vector of another sample"),
-        ("prototypes", "--steps 1 --local_steps 1", "stored pictures"),
+        ("prototypes", "--steps 1 --local_steps 1", "stored images"),
         ("mardpg", "--steps 1", "joint optimum"),
     ],
 )

@@ -4,7 +4,7 @@
   basis: abstract
   command: dopt recipes run corrections/regularization
   test: tests/corrections/test_second_gradients.py::test_regularization_on_a_quadratic_adds_the_hessian_times_the_gradient
-  note: "digits stand in for larger pictures"
+  note: "digits stand in for larger images"
 - title: "Efficient Gradient Tracking Algorithms for Distributed Optimization Problems with Inexact Communication"
   arxiv: "2501.05737"
   name: lightning_dopt.plans.robust_tracking

@@ -39,7 +39,7 @@
   basis: abstract
   command: dopt recipes run learning/detector
   test: tests/recipes/test_recipes_detector.py::test_the_branch_trains_every_stage_and_changes_no_prediction
-  note: "a small GELAN with one grid of boxes, on composed pictures of digits"
+  note: "a small GELAN with one grid of boxes, on composed images of digits"
 - title: "Gradient is All You Need?"
   arxiv: "2306.09778"
   name: lightning_dopt.recipes.papers.learning.particles.minimize

@@ -1,4 +1,4 @@
-"""Pictures of original and reconstructed images."""
+"""Figures of original and reconstructed images."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def draw_rows(rows: Mapping[str, Tensor], path: str | Path) -> Path:
     try:
         from matplotlib.figure import Figure
     except ImportError:
-        raise ImportError("pictures of an audit need matplotlib: pip install matplotlib") from None
+        raise ImportError("figures of an audit need matplotlib: pip install matplotlib") from None
     first = next(iter(rows.values()))
     low, high = float(first.min()), float(first.max())
     images = {title: [_image(x, low, high) for x in row[:MOST]] for title, row in rows.items()}

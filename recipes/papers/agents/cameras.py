@@ -1,8 +1,8 @@
-"""``dopt recipes run agents/cameras``: LangCoop with a vision-language model, against small pictures.
+"""``dopt recipes run agents/cameras``: LangCoop with a vision-language model, against small images.
 
 After Gao et al., "LangCoop: Collaborative Driving with Language", arXiv 2504.13406. The car ahead sees a traffic light that is
 hidden from the next one. Its model describes the scene, then the light, and sends the text. The same model in the next car reads
-the text, or a picture in the shortest of three formats, and decides whether to stop. Drawn scenes stand in for CARLA, and one
+the text, or an image in the shortest of three formats, and decides whether to stop. Drawn scenes stand in for CARLA, and one
 decision for driving. Needs the extra ``agents`` and Pillow, and downloads a model of 0.5 GB.
 """
 
@@ -60,11 +60,11 @@ class Driver(Protocol):
         """Return a sentence about the scene."""
 
     def light(self, message: str | Image.Image) -> str:
-        """Return the one of :data:`COLORS` that a text or picture shows."""
+        """Return the one of :data:`COLORS` that a text or image shows."""
 
 
 class VisionModel:
-    """A model of the SmolVLM family that reads each picture in one piece of 256 by 256 pixels.
+    """A model of the SmolVLM family that reads each image in one piece of 256 by 256 pixels.
 
     Args:
         name: On the Hugging Face Hub, or a folder.
@@ -105,7 +105,7 @@ class VisionModel:
 
 
 def shortest_file(picture: Image.Image, size: int) -> bytes:
-    """Return the picture with ``size`` pixels on each side, as the shortest of PNG, JPEG and WebP."""
+    """Return the image with ``size`` pixels on each side, as the shortest of PNG, JPEG and WebP."""
     small, files = picture.resize((size, size), Image.Resampling.BOX), []
     for kind in ("PNG", "JPEG", "WEBP"):
         file = io.BytesIO()
@@ -137,7 +137,7 @@ def measure(driver: Driver, sizes: tuple[int, ...]) -> list[Row]:
     for size in sizes:
         files = [shortest_file(picture, size) for picture in pictures]
         answers = [driver.light(Image.open(io.BytesIO(file)).convert("RGB")) for file in files]
-        rows.append(row(f"picture, {size} by {size}", [len(file) for file in files], answers))
+        rows.append(row(f"image, {size} by {size}", [len(file) for file in files], answers))
     return [*rows, row("the sender's answer as a number", [1], lights)]
 
 
@@ -149,7 +149,7 @@ def compare(
     Args:
         seed: Unused: nothing is random.
         model: A model of the SmolVLM family, for both cars.
-        sizes: Pixels on each side of the pictures that are sent.
+        sizes: Pixels on each side of the images that are sent.
     """
     return measure(VisionModel(model), sizes)
 

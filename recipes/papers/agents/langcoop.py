@@ -2,7 +2,7 @@
 
 After Gao et al., "LangCoop", arXiv 2504.13406. Only the prompts in stages and the packet of text are the paper's. A road of two
 lanes stands in for CARLA, and a detector that writes a caption stands in for the vision of a vision-language model. Drivers are
-scripted unless ``--model`` names a language model. These pictures are so plain that they compress to fewer bytes than the text.
+scripted unless ``--model`` names a language model. These images are so plain that they compress to fewer bytes than the text.
 :mod:`~lightning_dopt.recipes.papers.agents.cameras` has a vision-language model.
 """
 
@@ -35,7 +35,7 @@ class Scene:
     ahead: int
 
     def picture(self) -> Tensor:
-        """Return the gray picture of the car ahead; the shade of a square tells the kind of obstacle."""
+        """Return the gray image of the car ahead; the shade of a square tells the kind of obstacle."""
         pixels, column = torch.zeros(SIZE, SIZE, dtype=torch.uint8), 4 + 16 * LANES.index(self.lane)
         pixels[8:16, column : column + 8] += SHADE * (1 + OBJECTS.index(self.obstacle))
         return pixels
@@ -45,7 +45,7 @@ SCENES = [Scene(*values) for values in product(OBJECTS, LANES, (20, 40))]
 
 
 def caption(picture: Tensor) -> str:
-    """Describe a picture."""
+    """Describe an image."""
     brightest = picture.view(SIZE, 2, -1).amax((0, 2))
     lane = int(brightest.argmax())
     obstacle = OBJECTS[int(brightest[lane]) // SHADE - 1]
@@ -75,7 +75,7 @@ def drive(speaker: Speaker, received: str) -> str:
 
 
 def measure(speaker: Speaker) -> list[Row]:
-    """Return collisions and bytes for each kind of message. Pictures are compressed without loss."""
+    """Return collisions and bytes for each kind of message. Images are compressed without loss."""
     pictures = [scene.picture() for scene in SCENES]
     texts = [packet(speaker, scene, picture) for scene, picture in zip(SCENES, pictures, strict=True)]
     mirrored = [SCENES.index(Scene(s.obstacle, LANES[1 - LANES.index(s.lane)], s.ahead)) for s in SCENES]

@@ -42,7 +42,7 @@ class Team(nn.Module):
 class DigitTeam(Team):
     """Ridge regressions on more or fewer pixels. Each received answer adds 0.4 to an agent's score of that digit.
 
-    They are fitted on the first 400 pictures; the others are the tasks. The liar names the digit after its best guess.
+    They are fitted on the first 400 images; the others are the tasks. The liar names the digit after its best guess.
     """
 
     scores: Tensor

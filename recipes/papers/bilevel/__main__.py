@@ -1,7 +1,7 @@
 """``dopt recipes run bilevel cleaning`` (or ``tuning``): D-SOBA and variants of SPARKLE on two graphs.
 
 Test accuracy and upper loss of the consensus model against what a worker has sent, with centralized SOBA and the classifier
-alone (no upper level) for comparison. Writes a table, numbers and a picture under ``runs/bilevel``.
+alone (no upper level) for comparison. Writes a table, numbers and a figure under ``runs/bilevel``.
 
 Measured on digits with ``--workers 8 --steps 200`` on a machine of 2 cores that others used as well (load 10 to 22), 20 to 45 s per
 training (one run each; means over the last quarter)::
@@ -239,7 +239,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--batch", type=int, default=16, help="samples per worker, level and step")
     parser.add_argument("--dataset", default="digits", choices=("digits", "mnist", "fashion_mnist"))
     parser.add_argument("--root", default="data", help="folder with the files of the data set")
-    parser.add_argument("--samples", type=int, default=0, help="training pictures to use, 0 for all")
+    parser.add_argument("--samples", type=int, default=0, help="training images to use, 0 for all")
     parser.add_argument("--alpha", type=float, default=0.3, help="of the Dirichlet partition: smaller is more unequal")
     parser.add_argument("--upper-lr", type=float, help="instead of the task's own")
     parser.add_argument("--methods", default="", help="names, separated by commas; all by default")
@@ -274,7 +274,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, folder / 'communication.png'))}")
     except ImportError:
-        print("No picture: pip install matplotlib")
+        print("No figure: pip install matplotlib")
     return outcomes
 
 

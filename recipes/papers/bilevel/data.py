@@ -1,4 +1,4 @@
-"""Pictures for two levels: training samples of which some labels are wrong, held-out ones for the upper level, a test set."""
+"""Images for two levels: training samples of which some labels are wrong, held-out ones for the upper level, a test set."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Batch = tuple[Tensor, Tensor, Tensor]
 
 
 class Rows(Dataset[Batch]):
-    """Flat pictures, labels and each sample's own number, fetched a batch at a time.
+    """Flat images, labels and each sample's own number, fetched a batch at a time.
 
     Args:
         pictures: float, shape (n, pixels).
@@ -50,7 +50,7 @@ class TwoLevelData(LightningDataModule):
     Args:
         dataset: ``digits`` comes with scikit-learn (8 x 8); ``mnist`` and ``fashion_mnist`` are IDX files under ``root``.
         root: folder with the files, or with folders that are named as the data sets are.
-        samples: training pictures to use, the first of the file; 0 for all.
+        samples: training images to use, the first of the file; 0 for all.
         held_out: share of them for the upper level.
         corruption: share of the other's labels that are replaced by another class.
         batch_size: samples per worker, level and step.
@@ -117,7 +117,7 @@ class TwoLevelData(LightningDataModule):
 
     @property
     def pixels(self) -> int:
-        """Per picture."""
+        """Per image."""
         return self._sets["test"].pictures.shape[1]
 
     @property

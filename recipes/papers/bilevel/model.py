@@ -26,7 +26,7 @@ class Classifier(BilevelModule):
     Args:
         lower_lr: learning rate of the classifier, and of the auxiliary variable.
         upper_lr: learning rate of the upper level; 0 trains the classifier alone.
-        pixels: per picture: 64 for digits, 784 for (Fashion-)MNIST.
+        pixels: per image: 64 for digits, 784 for (Fashion-)MNIST.
     """
 
     def __init__(self, lower_lr: float, upper_lr: float, pixels: int) -> None:
@@ -47,7 +47,7 @@ class Classifier(BilevelModule):
         """
         name, pixels = type(self).__name__, self.net.in_features
         if self.data.pixels != pixels:
-            raise RefusalError(f"{name}(pixels={pixels}): must be {self.data.pixels}, as the pictures have")
+            raise RefusalError(f"{name}(pixels={pixels}): must be {self.data.pixels}, as the images have")
 
     @property
     def data(self) -> TwoLevelData:
@@ -89,7 +89,7 @@ class HyperCleaning(Classifier):
         lower_lr: learning rate of the classifier.
         upper_lr: learning rate of the logits; large, as each sees one over the batch of its sample's loss. 0: no cleaning.
         decay: weight decay of the classifier, which makes the lower problem strongly convex.
-        pixels: per picture: 64 for digits, 784 for (Fashion-)MNIST.
+        pixels: per image: 64 for digits, 784 for (Fashion-)MNIST.
         samples: of the lower level; 1007 are those of digits with ``held_out`` 0.3.
     """
 
@@ -139,7 +139,7 @@ class DecayTuning(Classifier):
         lower_lr: learning rate of the classifier.
         upper_lr: learning rate of the logarithms of the decays. 0: decays stay as they start.
         start: decay that all weights start with.
-        pixels: per picture: 64 for digits, 784 for (Fashion-)MNIST.
+        pixels: per image: 64 for digits, 784 for (Fashion-)MNIST.
     """
 
     def __init__(self, lower_lr: float = 0.3, upper_lr: float = 30.0, start: float = 0.005, pixels: int = 64) -> None:

@@ -26,7 +26,7 @@ def compare(seed: int, steps: int = 1200, gamma: float = 0.5) -> list[Row]:
 
     Args:
         seed: Seed of weights and batches.
-        steps: Optimizer steps, with 64 pictures each.
+        steps: Optimizer steps, with 64 images each.
         gamma: Weight of the penalty, and length of the difference.
     """
     pixels, labels = Digits(wrong_labels=0.3).train_dataloader().dataset[:]

@@ -1,4 +1,4 @@
-"""A class-conditional diffusion transformer of ``diffusers`` on pictures of 8 by 8 pixels."""
+"""A class-conditional diffusion transformer of ``diffusers`` on images of 8 by 8 pixels."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from lightning_dopt.contrib.inference.diffusion import Denoiser
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 
 CLASSES = 10
-"""Also the label of pictures without a class."""
+"""Also the label of images without a class."""
 
 
 def digits() -> tuple[Tensor, Tensor]:
-    """Return the pictures in [-1, 1], shape (1797, 1, 8, 8), and their labels."""
+    """Return the images in [-1, 1], shape (1797, 1, 8, 8), and their labels."""
     pixels, labels = load_digits(return_X_y=True)
     return torch.tensor(pixels, dtype=torch.float32).view(-1, 1, 8, 8) / 8 - 1, torch.tensor(labels)
 

@@ -94,7 +94,7 @@ class Branch(nn.Module):
         self.projections = nn.ModuleList(Head(channels[stage:], count) for stage, count in enumerate(own))
 
     def forward(self, pictures: Tensor, features: Sequence[Tensor]) -> Tensor:
-        """Return the branch's logits, given the first backbone's features of the same pictures."""
+        """Return the branch's logits, given the first backbone's features of the same images."""
 
         def add(stage: int, module: nn.Module, inputs: Any, output: Tensor) -> Tensor:
             return output + self.projections[stage](features[stage:], output.shape[2:])

@@ -1,6 +1,6 @@
 """``dopt recipes run learning/detector``: a GELAN finds boxes of digits, with and without YOLOv9's branch.
 
-In training a second backbone reads the picture, too. Each of its stages also gets projections of the detector's stages of that
+In training a second backbone reads the image, too. Each of its stages also gets projections of the detector's stages of that
 depth and deeper, so its loss, which counts 0.25, trains the detector's backbone. Prediction does not run it. The branch about
 doubles the cost of a step, so the control trains without it for twice as many steps.
 
@@ -37,7 +37,7 @@ CELLS = SIZE // STRIDE
 
 @cache
 def composed(split: Literal["train", "test"], count: int) -> TensorDataset:
-    """Return noisy pictures with up to four digits of 10 to 16 pixels, their boxes (count, 4, 4) and labels; -1 is no digit."""
+    """Return noisy images with up to four digits of 10 to 16 pixels, their boxes (count, 4, 4) and labels; -1 is no digit."""
     (pixels, classes), generator = digits(split), torch.Generator().manual_seed(int(split == "test"))
     half, slots = SIZE // 2, 4 * count
     chosen, sizes = torch.randint(len(classes), (slots,), generator=generator), 10 + torch.arange(slots) % 7
@@ -117,7 +117,7 @@ class Branch(nn.Module):
         self.projections = nn.ModuleList(Head(WIDTHS[stage:], width) for stage, width in enumerate(WIDTHS))
 
     def forward(self, pictures: Tensor, features: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """Predict as :class:`BoxHead` does, given the first backbone's features of the same pictures."""
+        """Predict as :class:`BoxHead` does, given the first backbone's features of the same images."""
         return self.head(self.backbone(pictures, lambda stage, size: self.projections[stage](features[stage:], size)))
 
 
@@ -159,7 +159,7 @@ def compare(seed: int, steps: int = 200, lr: float = 0.03, pictures: int = 2000)
 
     Args:
         seed: Seed of the weights and the batches.
-        steps: Steps of training, with 16 pictures each.
+        steps: Steps of training, with 16 images each.
         lr: Adam's first learning rate.
         pictures: For training; a tenth as many, of other digits, are for the test.
     """

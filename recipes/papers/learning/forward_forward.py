@@ -1,6 +1,6 @@
 """``dopt recipes run learning/forward_forward``: Forward-Forward, with and without layer collaboration.
 
-The input holds a picture and a label. Each layer learns on its own to have a high goodness ``G``, the mean square of its outputs,
+The input holds an image and a label. Each layer learns on its own to have a high goodness ``G``, the mean square of its outputs,
 for the right label, and a low one for a wrong label. Its chance that the label is right is
 
     sigmoid(G + gamma - theta)

@@ -25,7 +25,7 @@ _WIDE = 8 * 12
 
 
 def overlaid(pixels: Tensor) -> Tensor:
-    """Return pictures of 8 by 12 pixels: each digit on the left, and the one before it in the batch on the right."""
+    """Return images of 8 by 12 pixels: each digit on the left, and the one before it in the batch on the right."""
     pictures = pixels.view(-1, 8, 8)
     return torch.maximum(pad(pictures, (0, 4)), pad(pictures.roll(1, 0), (4, 0))).flatten(1)
 
@@ -35,7 +35,7 @@ class TwoTasks(Classifier):
 
     Args:
         lr: Learning rate of Adam.
-        pretraining: Steps in which the shared layers learn to reconstruct the pictures, when the module is made.
+        pretraining: Steps in which the shared layers learn to reconstruct the images, when the module is made.
     """
 
     def __init__(self, lr: float = 0.01, pretraining: int = 100) -> None:

@@ -15,7 +15,7 @@ from ..digits import HELD_OUT, PIXELS, digits, mlp
 
 
 def parities(samples: int | None = None, wrong_labels: float = 0.0) -> tuple[Tensor, Tensor]:
-    """Return centered pixels and labels of +1 or -1, a share of them at random: training pictures, or all test pictures."""
+    """Return centered pixels and labels of +1 or -1, a share of them at random: training images, or all test images."""
     pixels, labels = (part[:samples] for part in digits("test" if samples is None else "train"))
     generator = torch.Generator().manual_seed(0)
     drawn = torch.rand(len(labels), generator=generator) < wrong_labels
@@ -24,10 +24,10 @@ def parities(samples: int | None = None, wrong_labels: float = 0.0) -> tuple[Ten
 
 
 class Parities(LightningDataModule):
-    """One batch with all training pictures of a rank.
+    """One batch with all training images of a rank.
 
     Args:
-        samples: Training pictures of all ranks together.
+        samples: Training images of all ranks together.
     """
 
     def __init__(self, samples: int = 16) -> None:
@@ -39,7 +39,7 @@ class Parities(LightningDataModule):
         return DataLoader(TensorDataset(*parities(self.samples)), self.samples)
 
     def val_dataloader(self) -> DataLoader:
-        """360 other pictures."""
+        """360 other images."""
         return DataLoader(TensorDataset(*parities()), HELD_OUT)
 
 

@@ -16,7 +16,7 @@ trainer:
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: measures_landscape}
-  use_distributed_sampler: false  # the measures see the batch of rank 0, so it has all pictures
+  use_distributed_sampler: false  # the measures see the batch of rank 0, so it has all images
   callbacks:
     - class_path: lightning_dopt.callbacks.FlowSharpness
       init_args: {every_n_steps: 20}

@@ -52,7 +52,7 @@ def compare(seed: int, steps: int = 2000, samples: int = 24, lr: float = 0.05) -
             raise RefusalError(f"steps={steps}: must be enough for two different losses")
         rows.append(
             {
-                "pictures": str(count),
+                "images": str(count),
                 "random labels": f"{100 * share:g} %",
                 "exponent": fit.exponent,
                 "constant": fit.constant,

@@ -123,11 +123,11 @@ def table(module: DiffCP, batch: list[Tensor]) -> list[Row]:
 
 
 def compare(seed: int, steps: int = 900) -> list[Row]:
-    """Train, and measure on other pictures.
+    """Train, and measure on other images.
 
     Args:
         seed: Seed of weights and noise.
-        steps: Steps of training, with 64 pictures each.
+        steps: Steps of training, with 64 images each.
     """
     module = DiffCP()
     fit(module, Digits(64), steps)

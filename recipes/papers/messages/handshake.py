@@ -97,7 +97,7 @@ def row(name: str, module: Perception, batch: list[Tensor]) -> Row:
 
 
 def compare(seed: int, steps: int = 500) -> list[Row]:
-    """Train each method, and measure it on other pictures.
+    """Train each method, and measure it on other images.
 
     Args:
         seed: Seed of weights and scenes.

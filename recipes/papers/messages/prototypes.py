@@ -1,8 +1,8 @@
 """``dopt recipes run messages/prototypes``: clients learn new classes by sharing sums of features.
 
 Federated Reconnaissance, arXiv 2109.00150, with digits for its mini-ImageNet. A prototypical network learns the digits 0 to 4.
-Then, in each round, three clients see five pictures each of one new digit. FedAvg starts from the same network, with the first
-prototypes as its last layer, and takes the best of three learning rates on the test pictures.
+Then, in each round, three clients see five images each of one new digit. FedAvg starts from the same network, with the first
+prototypes as its last layer, and takes the best of three learning rates on the test images.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def merge(world: World, known: Tensor, new: Tensor) -> Comm[Tensor]:
 
 
 class Prototypical(Measured):
-    """Features in which pictures of the first five digits lie near the mean of their class.
+    """Features in which images of the first five digits lie near the mean of their class.
 
     Args:
         width: Width of the features.
@@ -74,7 +74,7 @@ class Prototypical(Measured):
 
 
 def accuracy(scores: Tensor, last: int) -> float:
-    """Return the percentage of right answers among the test pictures of the digits up to ``last``."""
+    """Return the percentage of right answers among the test images of the digits up to ``last``."""
     labels = digits("test")[1]
     return 100 * float((scores[:, : last + 1].argmax(1) == labels)[labels <= last].float().mean())
 
@@ -115,7 +115,7 @@ def compare(seed: int, steps: int = 100, local_steps: int = 10) -> list[Row]:
     """Train the features, and let five new classes arrive.
 
     Args:
-        seed: Seed of the weights and the clients' pictures.
+        seed: Seed of the weights and the clients' images.
         steps: Steps of training the features.
         local_steps: Number of steps of FedAvg between two averages.
     """
@@ -130,7 +130,7 @@ def compare(seed: int, steps: int = 100, local_steps: int = 10) -> list[Row]:
     with torch.no_grad():
         known = statistics(module.net(pixels[labels < KNOWN]), labels[labels < KNOWN])
         results = {"prototypes": by_prototypes(module.net, known, new)}
-    for name, rounds in {"FedAvg, new pictures": new, "FedAvg, 5 stored pictures per class": stored}.items():
+    for name, rounds in {"FedAvg, new images": new, "FedAvg, 5 stored images per class": stored}.items():
         runs = [by_fedavg(module.net, known, rounds, lr, local_steps) for lr in (1e-3, 1e-2, 1e-1)]
         results[name] = max(runs, key=lambda run: run[0][-1])
     return [

@@ -12,18 +12,18 @@ AGENTS = 2 * PAIRS
 
 
 def band(pixels: Tensor, first: Tensor, rows: int) -> Tensor:
-    """Return pictures of shape (..., 64) with only ``rows`` rows, from row ``first`` on; the others are zero."""
+    """Return images of shape (..., 64) with only ``rows`` rows, from row ``first`` on; the others are zero."""
     row = torch.arange(64, device=pixels.device) // 8 - first[..., None]
     return pixels * ((row >= 0) & (row < rows))
 
 
 def random_band(pixels: Tensor, rows: int) -> Tensor:
-    """Return a band at a random height of each picture."""
+    """Return a band at a random height of each image."""
     return band(pixels, torch.randint(9 - rows, pixels.shape[:-1], device=pixels.device), rows)
 
 
 def scenes(pixels: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Make one scene per picture: six agents in random pairs, and a digit for each pair.
+    """Make one scene per image: six agents in random pairs, and a digit for each pair.
 
     One agent of a pair sees the whole digit, the other a band of three rows. No agent knows its partner.
 
@@ -39,7 +39,7 @@ def scenes(pixels: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor, Tens
 
 
 def held_out(times: int = 3) -> list[Tensor]:
-    """Return the test pictures and labels, several times in different orders, since views are random."""
+    """Return the test images and labels, several times in different orders, since views are random."""
     pixels, labels = digits("test")
     order = torch.cat([torch.randperm(len(labels)) for _ in range(times)])
     return [pixels[order], labels[order]]

@@ -3,7 +3,7 @@
 A bilinear game with full gradients and a known saddle point (distance relative to its norm), and a small GAN on
 scikit-learn's digits (Frechet distance of pixels), ranks unlike each other in both. Extragradient and descent-ascent with
 exact messages, MASHA, and descent-ascent with compressed gradients and no correction. ProxSkip-VIP, which the figures below
-leave out, skips every second message on average. Writes a table, numbers and a picture under ``runs/minmax``.
+leave out, skips every second message on average. Writes a table, numbers and a figure under ``runs/minmax``.
 
 Measured with the defaults (2 processes, 200 and 400 steps) on a machine of 2 cores that others used as well (load 17 to
 26): 3.4 min, with 1.3 processor minutes of its own (one run)::
@@ -226,7 +226,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'distance.png'))}")
     except ImportError:
-        print("No picture: pip install matplotlib")
+        print("No figure: pip install matplotlib")
     return outcomes
 
 

@@ -1,4 +1,4 @@
-"""Two games between parameters: one with a known saddle point, and a GAN on real pictures."""
+"""Two games between parameters: one with a known saddle point, and a GAN on real images."""
 
 from __future__ import annotations
 
@@ -83,12 +83,12 @@ class Bilinear(Game):
 class Pictures(Game):
     """A GAN on scikit-learn's digits: ``f = E log s(D(x)) + E log(1 - s(D(G(z)))) - penalty / 2 E |grad D(x)|^2``.
 
-    Each rank has pictures of few classes. :meth:`distance` is the Frechet distance between pixels of generated and of held
-    out pictures, that of two Gaussians with their means and covariances.
+    Each rank has images of few classes. :meth:`distance` is the Frechet distance between pixels of generated and of held
+    out images, that of two Gaussians with their means and covariances.
 
     Args:
         lr: learning rate of both players.
-        penalty: on the critic's slope at real pictures (R1), without which the game goes round in circles.
+        penalty: on the critic's slope at real images (R1), without which the game goes round in circles.
     """
 
     maximise = "critic.*"
@@ -100,7 +100,7 @@ class Pictures(Game):
         self.critic = nn.Sequential(nn.Linear(64, 64), nn.LeakyReLU(0.2), nn.Linear(64, 1))
 
     def batches(self, rank: int, workers: int, steps: int) -> DataLoader[tuple[Tensor, ...]]:
-        """Pictures of this rank with noise for the generator, both fixed: a second pass sees the same."""
+        """Images of this rank with noise for the generator, both fixed: a second pass sees the same."""
         train, _ = digits()
         data = TensorDataset(pixels(train.pictures), noise(len(train.labels), 10 + rank))
         parts = dirichlet(train.labels, workers, alpha=0.3, seed=0)

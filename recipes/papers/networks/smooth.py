@@ -53,7 +53,7 @@ def slope_error(activation: Activation, bits: int, samples: int = 100_000) -> fl
 
 
 def train(activation: Activation, codec: Compressor, steps: int) -> float:
-    """Train over the link, and return the loss of other pictures over the same link."""
+    """Train over the link, and return the loss of other images over the same link."""
     module, (pixels, labels) = SmoothClassifier(activation), digits()
     optimizer = module.configure_optimizers()
     for step, chosen in enumerate(torch.randint(len(labels), (steps, 64))):

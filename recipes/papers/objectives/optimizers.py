@@ -36,7 +36,7 @@ OPTIMIZERS: dict[str, tuple[Callable[..., optim.Optimizer], float]] = {
 
 
 class Pictures(Drawn):
-    """Digits with their classes, drawn with replacement; validation has each test picture once."""
+    """Digits with their classes, drawn with replacement; validation has each test image once."""
 
     def __init__(self, batch_size: int = 32) -> None:
         super().__init__(batch_size)

@@ -29,7 +29,7 @@ def sorter(distribution: str, steepness: float, device: torch.device) -> Any:
 
 
 class Groups(Drawn):
-    """Pictures of five different digits, and the place of each in ascending order."""
+    """Images of five different digits, and the place of each in ascending order."""
 
     def draw(self, count: int, generator: torch.Generator | None = None, test: bool = False) -> list[Tensor]:
         """Return pixels of shape (count, 5, 64) and places of shape (count, 5)."""
@@ -47,7 +47,7 @@ def _by_class(test: bool) -> tuple[Tensor, Tensor, Tensor]:
 
 
 class Ranking(Objective):
-    """Gives each picture a score; the loss is the cross entropy of the relaxed permutation that sorts the scores.
+    """Gives each image a score; the loss is the cross entropy of the relaxed permutation that sorts the scores.
 
     Args:
         distribution: Relaxes each swap: ``"cauchy"`` is monotonic, ``"logistic"`` is not.

@@ -1,6 +1,6 @@
 """Weighted losses or weighted mixing? Decentralized least squares with ranks of unequal weight.
 
-``python -m recipes.papers.row_stochastic`` runs both strategies, prints a table and draws pictures.
+``python -m recipes.papers.row_stochastic`` runs both strategies, prints a table and draws figures.
 """
 
 from .least_squares import LeastSquares, recursion, simulated

@@ -1,4 +1,4 @@
-"""``dopt recipes run row_stochastic``: both strategies on several graphs and weights; a table, two pictures.
+"""``dopt recipes run row_stochastic``: both strategies on several graphs and weights; a table, two figures.
 
 Trains with the engine that trains models, 16 simulated ranks, five seeds at once, less than two minutes on two cores:
 errors to the minimum of the weighted loss, next to what the report of ``dopt topology NAME --lambda`` says beforehand.
@@ -122,7 +122,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
         for draw, name in ((curves, "errors"), (draw_penalties, "penalties")):
             print(f"drawn in {os.path.relpath(draw(outcomes, given.out / f'{name}.{given.format}'))}")
     except ImportError:
-        print("No pictures: pip install matplotlib")
+        print("No figures: pip install matplotlib")
     return outcomes
 
 

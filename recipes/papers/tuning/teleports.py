@@ -155,7 +155,7 @@ def compare(
 
     Args:
         seed: Seed of weights and batches.
-        steps: Optimizer steps, with 16 pictures each.
+        steps: Optimizer steps, with 16 images each.
         at: The steps after which to move.
         rates: Learning rates.
     """

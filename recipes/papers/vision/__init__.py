@@ -1,1 +1,1 @@
-"""Comparisons of gossip and federated methods on pictures."""
+"""Comparisons of gossip and federated methods on images."""

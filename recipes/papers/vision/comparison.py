@@ -22,7 +22,7 @@ from ...processes import on_ranks
 from ...vision.data import ImageData
 
 POINTS = 12  # measurements per training
-TESTED = 2000  # pictures per measurement, at most
+TESTED = 2000  # images per measurement, at most
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Outcome:
     merged: list[float] = field(default_factory=list)
     """Accuracy of the mean of all models."""
     loss: list[float] = field(default_factory=list)
-    """Loss of the mean of all models on the test pictures."""
+    """Loss of the mean of all models on the test images."""
     distance: list[float] = field(default_factory=list)
     """Root of the mean squared distance of the models to their mean."""
     bytes: list[int] = field(default_factory=list)
@@ -60,7 +60,7 @@ class SmallNet(LightningModule):
     Measures two models in one validation, which must see the consensus model: that one, and each worker's own.
 
     Args:
-        in_chans: channels of the pictures.
+        in_chans: channels of the images.
         image_size: their height and width.
         lr: learning rate, constant.
         momentum: of SGD.
@@ -158,7 +158,7 @@ def train(
         val_check_interval=_interval(steps),
         check_val_every_n_epoch=None,
         limit_val_batches=max(1, TESTED // data.batch_size),
-        use_distributed_sampler=False,  # every worker measures its own model on all test pictures
+        use_distributed_sampler=False,  # every worker measures its own model on all test images
         num_sanity_val_steps=0,
         callbacks=[history, CommReport()],
         logger=CSVLogger(logs, method.name, "") if logs is not None else False,

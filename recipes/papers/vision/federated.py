@@ -1,8 +1,8 @@
 """``dopt recipes run vision/federated``: which federated method works on non-IID data?
 
-Eight clients, each with pictures of few classes only (Dirichlet, alpha 0.1), of which half take part in each round of ten
+Eight clients, each with images of few classes only (Dirichlet, alpha 0.1), of which half take part in each round of ten
 local steps: FedAvg, FedProx, FedAdagrad, FedAdam and FedYogi on the common weights, SCAFFOLD, SCALLION (a compressed
-message per round), and FedAvg with 8-bit changes. Every client is a process; ends with a table, pictures of
+message per round), and FedAvg with 8-bit changes. Every client is a process; ends with a table, figures of
 accuracy against steps and against bytes, and a report under ``runs/federated``.
 
 Data: scikit-learn's digits, or the files of Fashion-MNIST or CIFAR-10 in a folder that ``--data`` names.

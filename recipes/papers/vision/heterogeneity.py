@@ -1,9 +1,9 @@
 """``dopt recipes run vision/heterogeneity``: which kind of gossip works on non-IID data?
 
-Eight processes, each with pictures of few classes only (Dirichlet, alpha 0.1), train the same small network under
+Eight processes, each with images of few classes only (Dirichlet, alpha 0.1), train the same small network under
 Lightning with one method after the other: plain gossip, with local and with quasi-global momentum, the exact methods
 (gradient tracking, EXTRA, Exact Diffusion, RelaySGD), compressed ones, and averaging over all ranks after every step.
-Ends with a table, pictures of accuracy against steps and against bytes, and a report under ``runs/heterogeneity``.
+Ends with a table, figures of accuracy against steps and against bytes, and a report under ``runs/heterogeneity``.
 
 Data: scikit-learn's digits, or the files of Fashion-MNIST or CIFAR-10 in a folder that ``--data`` names.
 
@@ -23,7 +23,7 @@ own, so 4 to 5 min on 2 idle cores (one run; accuracy of the workers' own models
     one_peer_int8          0.971   0.972      0.076     0.087            6.1 MB
     tracking_int8          0.979   0.981      0.066     0.035           24.2 MB
 
-Digits are easy: methods end close to each other. With 3,000 pictures of Fashion-MNIST (600 more to test on) and
+Digits are easy: methods end close to each other. With 3,000 images of Fashion-MNIST (600 more to test on) and
 ``--steps 300`` they are further apart, after 3.3 min on the same busy machine::
 
     method                 local  merged  test loss  distance   sent per worker
@@ -161,7 +161,7 @@ def parse(
     parser.add_argument("--alpha", type=float, default=0.1, help="of the Dirichlet partition; small is severe")
     parser.add_argument("--methods", default=",".join(known), help="names, separated by commas")
     parser.add_argument("--data", default="digits", help="'digits', or a folder with Fashion-MNIST or CIFAR-10")
-    parser.add_argument("--batch-size", type=int, default=16, help="pictures per worker and step")
+    parser.add_argument("--batch-size", type=int, default=16, help="images per worker and step")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, default=Path("runs", name))
     given = parser.parse_args(arguments)
@@ -204,7 +204,7 @@ def run(given: argparse.Namespace, chosen: list[Method], data: ImageData) -> lis
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'accuracy.png'))}")
         print("loss against steps, bytes and time:", report([str(logs), f"-o={given.out / 'report.html'}"]))
     except ImportError:
-        print("No pictures: pip install matplotlib")
+        print("No figures: pip install matplotlib")
     return outcomes
 
 

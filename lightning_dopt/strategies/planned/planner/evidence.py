@@ -203,7 +203,7 @@ def local_steps(
 
     What arrives late costs its lateness relative to the length of the run; a part that depends on world size and model does not
     shrink in longer runs.
-    Models of pictures lose a fifth of that or nothing: a ConvNeXt on CIFAR-10 ended 2.1 % below to 0.3 % above DDP with rounds
+    Models of images lose a fifth of that or nothing: a ConvNeXt on CIFAR-10 ended 2.1 % below to 0.3 % above DDP with rounds
     of 8 to 48 steps (``python -m benchmarks.compress.end_to_end``, and 1200 steps), and larger ones do as well with 8 to 16 steps
     (arXiv 1808.07217).
 
@@ -214,7 +214,7 @@ def local_steps(
         sync_every: Steps per round.
         overlap: Steps that a message may travel.
         codec: A name in :data:`LEFT_OUT`; with error feedback.
-        pictures: Whether the model is one of pictures instead of text.
+        pictures: Whether the model is one of images instead of text.
 
     Returns:
         ``None`` for more than :data:`MOST_RANKS` ranks: nothing was measured.
