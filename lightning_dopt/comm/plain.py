@@ -44,7 +44,7 @@ def allowed() -> Iterator[None]:
     global _blocks
     with _lock:
         if not _blocks:
-            theirs = torch.serialization.get_safe_globals()  # what the user has allowed must stay allowed
+            theirs = set(torch.serialization.get_safe_globals())  # what the user has allowed must stay allowed
             _added.enter_context(_safe_globals([kind for kind in _TYPES if kind not in theirs]))
         _blocks += 1
     try:

@@ -170,12 +170,7 @@ class FolderStore(Store):
 
     @override
     async def get(self, key: str) -> bytes | None:
-        try:
-            with self._refusals():
-                return await asyncio.to_thread((self.root / key).read_bytes)
-        except FileNotFoundError:
-            await asyncio.to_thread(self._require_mount)
-            return await asyncio.to_thread(packs.read, self.root / key)
+        return await asyncio.to_thread(self._read, self.root / key)
 
     @override
     async def keys(self, folder: str) -> list[str]:
@@ -189,6 +184,14 @@ class FolderStore(Store):
     @override
     async def delete(self, keys: Sequence[str]) -> None:
         await asyncio.to_thread(self._delete, keys)
+
+    def _read(self, path: Path) -> bytes | None:
+        try:
+            with self._refusals():
+                return path.read_bytes()
+        except FileNotFoundError:
+            self._require_mount()
+            return packs.read(path)
 
     def _write(self, key: str, data: bytes, replace: bool) -> bool:
         path = self.root / key
