@@ -7,6 +7,7 @@ A script is a function of a :class:`Machine`, and may return anything that can b
 import logging
 import os
 import pickle
+import random
 import signal
 import sys
 import time
@@ -14,6 +15,7 @@ import traceback
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -204,6 +206,7 @@ def _outcome(machine, status):
 def _fork(script, machine, prepare):
     home = machine.folder / f"machine{machine.number}"
     home.mkdir(parents=True, exist_ok=True)
+    seed = _seeds(os.environ.get("PYTEST_CURRENT_TEST")).getrandbits(63)
     with open(machine.folder / f"said-{machine.number}", "a", buffering=1) as log:
         if pid := os.fork():
             return pid
@@ -211,7 +214,7 @@ def _fork(script, machine, prepare):
         try:
             os.setsid()
             os.chdir(home)
-            _become_new_process(log)
+            _become_new_process(log, seed)
             prepare(machine)
             _train(script, machine)
             status = 0
@@ -222,7 +225,13 @@ def _fork(script, machine, prepare):
             os._exit(status)
 
 
-def _become_new_process(log):
+@cache
+def _seeds(test):
+    """Each process begins with different random numbers, which are the same whenever the test runs."""
+    return random.Random(test)
+
+
+def _become_new_process(log, seed):
     sys.stdout = sys.stderr = log
     for name in ("lightning.pytorch", "lightning.fabric"):
         logging.getLogger(name).handlers = [logging.StreamHandler(log)]
@@ -231,7 +240,7 @@ def _become_new_process(log):
     warnings.showwarning = lambda message, *_, **__: print(f"warning: {message}")
     for name in ("MASTER_PORT", "PL_GLOBAL_SEED"):
         os.environ.pop(name, None)
-    torch.default_generator.seed()
+    torch.default_generator.manual_seed(seed)
     torch.cuda._is_in_bad_fork = bool  # Lightning may fork this fork
 
 
