@@ -45,7 +45,7 @@ tables: $(STAMP)  ## measure all tables with a loss of slow_link again, after a 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
 
-SUITE = OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
+SUITE = $(if $(SUITE_TMPDIR),TMPDIR=$(SUITE_TMPDIR)) OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
 
 test: $(STAMP)  ## cheap cases, a fit and resume of each family, a hosted run, frozen checkpoints; torch is unpatched
 	SHORTCUTS=0 $(SUITE) --part quick

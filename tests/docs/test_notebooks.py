@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -75,10 +74,8 @@ def test_the_check_of_a_gpu_runs_on_a_cpu_and_reports_every_step(tmp_path: Path)
     (tmp_path / "cells.py").write_text(code)
     plain = {name: value for name, value in os.environ.items() if not name.endswith(("RANK", "WORLD_SIZE"))}
 
-    # A new interpreter, since the launchers cannot be forks.
-    report = subprocess.check_output(
-        [sys.executable, "cells.py"], cwd=tmp_path, env=plain | {"DEVICE": "cpu"}, text=True
-    )
+    variables = {"DEVICE": "cpu", "HF_DEACTIVATE_ASYNC_LOAD": "1"}  # in a fork, new threads race for torch's pool
+    report = run([sys.executable, "cells.py"], tmp_path, plain | variables, timeout=1000)
 
     passed = re.findall(r"^--- (.+): exit status 0$", report, re.MULTILINE)
     assert passed == ["make gpu", "host", "join", "status", "export", "chat"], report

@@ -51,6 +51,13 @@ import lightning_dopt
 
 Trainer(accelerator="cpu", max_steps=4, logger=False, enable_checkpointing=False, {}).fit(BoringModel())
 """
+AFTER_THE_OTHER = """
+import os, subprocess, sys, time
+
+while not os.path.exists("other/dopt_run/machine.json"):
+    time.sleep(0.1)
+sys.exit(subprocess.Popen(sys.argv[1:]).wait())
+"""
 
 
 def prepare(text):
@@ -131,13 +138,14 @@ def launch(words, env, log):
         shutil.rmtree("other", ignore_errors=True)
         shutil.copytree(".", "other")
         launcher += ["--port", str(free_port()), "--bind", "127.0.0.1"]
-        command = ["sh", "-c", 'until [ -e other/dopt_run/machine.json ]; do sleep 0.1; done; exec "$@"', "-", *command]
+        Path("after_the_other.py").write_text(AFTER_THE_OTHER)
+        command = [sys.executable, "after_the_other.py", *command]
     else:
         folder = "other"
         until(Path("dopt_run/invitation").exists)
         launcher[launcher.index("INVITATION")] = Path("dopt_run/invitation").read_text().strip()
     line = [sys.executable, "-m", "lightning_dopt_command", *launcher, "--", *command]
-    return subprocess.Popen(line, cwd=folder, env=env, stdout=log, stderr=log, start_new_session=True)
+    return Forked(line, cwd=folder, env=env, stdout=log, stderr=log, start_new_session=True)
 
 
 def run(job):

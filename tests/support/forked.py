@@ -19,6 +19,8 @@ import pytest
 import torch
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
+from lightning_dopt_command.hosted import guard
+
 
 class Forked:
     """As much of ``subprocess.Popen`` as tests, Lightning and torchrun use, for ``python script.py`` and ``python -m module``.
@@ -84,8 +86,24 @@ class Forked:
 
 def _started(args: Any, *more: Any, popen: Any = subprocess.Popen, **options: Any) -> Any:
     """Stands for ``subprocess.Popen``: Python programs are forks, others are what they are."""
-    python = isinstance(args, (list, tuple)) and Path(args[0]).name.startswith("python") and args[1] != "-c"
-    return Forked(args, **options) if python else popen(args, *more, **options)
+    python = isinstance(args, (list, tuple)) and Path(args[0]).name.startswith("python")
+    if python and args[1] not in ("-c", guard.__file__):
+        return Forked(args, **options)
+    return popen(args, *more, **options)
+
+
+def _drop_files(keep: Sequence[int] = ()) -> None:
+    # Not closed: objects of this process still have their numbers, and would use or close the next files that get them.
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, nothing, *keep}:
+        os.dup2(nothing, number, inheritable=False)
+
+
+def detach() -> None:
+    """Give up the parent's files and signal handlers, which a new program would not have."""
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _drop_files()
 
 
 def _new_interpreter(path: bytes, args: Sequence[str], keep: Sequence[int]) -> int:
@@ -93,10 +111,7 @@ def _new_interpreter(path: bytes, args: Sequence[str], keep: Sequence[int]) -> i
     pid = os.fork()
     if pid:
         return pid
-    # Not closed: objects of this process still have their numbers, and would use or close the next files that get them.
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for number in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, nothing, *keep}:
-        os.dup2(nothing, number, inheritable=False)
+    _drop_files(keep)
     sys.modules["__main__"] = ModuleType("__main__")
     sys.argv = ["-c", "--multiprocessing-fork"]
     code: Any = 1
@@ -113,6 +128,8 @@ def _new_interpreter(path: bytes, args: Sequence[str], keep: Sequence[int]) -> i
 def _become(command: list[str]) -> NoReturn:
     """Run the program and end."""
     gc.freeze()  # see trainer_tools.py
+    if sys.argv[1:2] in (["host"], ["join"]):  # the parent is a launcher, with sockets and locks
+        detach()
     sys.stdin = open(os.devnull)  # noqa: SIM115
     sys.stdout, sys.stderr = (open(n, "w", buffering=1, closefd=False) for n in (1, 2))  # noqa: SIM115
     signal.signal(signal.SIGINT, signal.default_int_handler)  # pytest's parallel workers ignore it

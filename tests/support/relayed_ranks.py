@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import runpy
-import signal
 import subprocess
 import sys
 import threading
@@ -14,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import lightning_dopt_command
-from lightning_dopt_command.hosted import guard, ranks
-from tests.support.forked import Forked
+from lightning_dopt_command.hosted import ranks
+from tests.support.forked import Forked, detach
 from tests.support.hosted_commands import ROOT, until
 from tests.support.hosts import Relay
 from tests.support.ports import free_port
@@ -114,18 +113,13 @@ def bad_link(port, reset_every, **target):
 
 
 def main():
-    # A new program would have neither the files nor the signal handlers of its parent.
-    signal.set_wakeup_fd(-1)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for number in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, nothing}:
-        os.dup2(nothing, number, inheritable=False)
+    detach()
     if sys.argv[1] == "job":
         del sys.argv[1]
         runpy.run_path(JOB, run_name="__main__")
         return
     fork = subprocess.Popen
-    subprocess.Popen = lambda words, **options: (POPEN if words[1] in (guard.__file__, JOB) else fork)(words, **options)
+    subprocess.Popen = lambda words, **options: (POPEN if words[1] == JOB else fork)(words, **options)
     ranks.FIRST_REMINDER = 0.0
     lightning_dopt_command.main()
 
