@@ -9,6 +9,7 @@ import lightning_dopt as dopt
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.variates import layers, scales
 from lightning_dopt.engine.variates.replica import ControlVariates
+from lightning_dopt.engine.variates.runaway import RunawayCheck
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.shaping import Message, Sender
 from tests.support.own_data import SHAPES, adam, class_gradients, error, gradients, imbalance, plan, simulation, start
@@ -35,11 +36,39 @@ def resumed(run, states):
     return run
 
 
+@pytest.mark.filterwarnings("error:the correction for different data")
 def test_different_data_switch_them_on_and_lead_to_the_optimum_of_all():
     corrected = simulation(plan()).run(400)
     plain = simulation(plan(control_variates=False)).run(400)
     assert imbalance([engine.variates for engine in corrected.engines]) < 1e-4
     assert error(corrected.replicas[0]) < 0.5 * error(plain.replicas[0])
+
+
+def test_each_rank_warns_once_of_variates_that_run_away(monkeypatch):
+    monkeypatch.setattr("lightning_dopt.engine.variates.replica.RATE", -0.1)
+
+    def backward(rank, replica, step):
+        for name, gradient in zip(SHAPES, gradients(start(), rank, step), strict=True):
+            replica[name].grad = gradient
+
+    with pytest.warns(UserWarning, match=r"outgrown the gradients of 'layers\.[012]\.weight'") as caught:
+        dopt.Simulation(plan(control_variates=True), 2, start, backward, adam).run(240)
+    assert len(caught) == 2
+
+
+def test_gradients_that_fall_below_a_variate_are_no_runaway(recwarn):
+    check = RunawayCheck(["hidden"])
+    for round_ in range(40):
+        summary = torch.full((8,), 4 * 0.5**round_)
+        check.after_round("hidden", torch.full((4, 4), 0.99**round_), summary, summary)
+    assert not recwarn
+
+
+@pytest.mark.parametrize("option", ["own_bound", "variates_factor"])
+@pytest.mark.parametrize("value", [-1.0, float("nan"), "high"])
+def test_wrong_constants_are_refused(option, value):
+    with pytest.raises((TypeError, ValueError), match=option):
+        dopt.outer.BoundedNesterov(**{option: value})
 
 
 @pytest.mark.parametrize("bits", [4, 1])

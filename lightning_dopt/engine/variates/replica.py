@@ -14,6 +14,7 @@ from lightning_dopt.engine.inner import before_update
 from lightning_dopt.engine.placement import device_memory, fits
 from lightning_dopt.engine.variates import layers, scales
 from lightning_dopt.engine.variates.evidence import SAMPLE, Evidence
+from lightning_dopt.engine.variates.runaway import RunawayCheck
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field
 from lightning_dopt.outer import BoundedNesterov
@@ -64,6 +65,8 @@ class ControlVariates:
         self._sender = sender
         self._classifier = layers.classifier(list(self._watched), sender) if patterns is None else None
         self._rate = ONE_LAYER_RATE if sum(p.dim() > 1 for p in self.parameters.values()) == 1 else RATE
+        weights = [name for name, p in self._watched.items() if p.dim() > 1]
+        self._runaway = RunawayCheck(name for name in weights[:-1] if sender.role(name) != "head")
         self._optimizers = list(optimizers)
         self._names = {id(p): name for name, p in self.parameters.items()}
         self._summaries: dict[str, Tensor] = {}
@@ -230,6 +233,7 @@ class ControlVariates:
             step = scales.scale_(departure, summary).nan_to_num_(0.0, 0.0, 0.0)
             variate = self.variate(field.name)
             variate.mul_(on_old * (1.0 - LEAK)).add_(step.to(variate.device), alpha=on_new * self._rate)
+            self._runaway.after_round(field.name, variate, self._summary(field.name), summary)
 
     def variate(self, name: str) -> Tensor:
         """Return the variate of a parameter, which begins at zero."""
