@@ -8,6 +8,7 @@ import pytest
 from lightning_dopt.cli.simulate import simulate
 from lightning_dopt.cli.tune import tune
 from lightning_dopt_command.errors import BadInputError
+from tests.support.repository import ROOT
 
 LLAMA_1B = {
     "model_type": "llama",
@@ -33,7 +34,10 @@ def test_a_billion_weights_fit_where_ddp_fits_and_wait_for_under_a_tenth_of_the_
     with pytest.raises(BadInputError, match="not a causal language model"):
         simulate(["slow_link", *words])
     (tmp_path / "config.json").write_text(json.dumps(LLAMA_1B))
-    for text in (simulate(["slow_link", *words]), tune(words)):
+    forecast = simulate(["slow_link", *words])
+    quoted = re.search(r"^memory of a rank[^`]+", (ROOT / "docs/guides/choose.md").read_text(), re.MULTILINE)[0]
+    assert set(quoted.splitlines()) <= set(forecast.splitlines()), forecast
+    for text in (forecast, tune(words)):
         assert figure(text, "\n  DDP") == 12.36
         assert figure(text, "with offloading") < 1.1 * 12.36 < 24 < figure(text, "without offloading")
         assert "it fits with offload='auto'" in text

@@ -148,6 +148,9 @@ def forecast(
         if validate_every > 0 and step % validate_every == 0:
             run.validate()
     run.finish()
+    # Fitted rounds may have become long enough for them.
+    if of_own_steps := engine.memory().get("own steps"):
+        memory["own steps"] = of_own_steps
 
     ranks = world.ranks
     if len(ranks) < n:
