@@ -188,6 +188,16 @@ def fabric_loop(name):
     return model
 
 
+def transformers_loop(name):
+    import transformers
+
+    arguments = transformers.TrainingArguments("out", max_steps=1, use_cpu=True, report_to=[])
+    trainer = transformers.Trainer(network(), arguments, train_dataset=[{"input": torch.zeros(24)}])
+    dopt.attach_trainer(trainer, "gossip")
+    trainer.train()
+    return trainer.model
+
+
 def inspect_process():
     result["listens"] = sorted({c.laddr.ip for c in psutil.Process().net_connections() if c.status == "LISTEN"})
     result["gathered"] = [None] * dist.get_world_size()
@@ -202,9 +212,10 @@ def inspect_process():
         result["checkpoint"] = str(error)
 
 
+LOOPS = {"attach": plain_loop, "fabric": fabric_loop, "usual": usual_fit, "transformers": transformers_loop}
 for name in given["strategies"]:
     torch.manual_seed(0)
-    trained = {"attach": plain_loop, "fabric": fabric_loop, "usual": usual_fit}.get(name, fit)(name)
+    trained = LOOPS.get(name, fit)(name)
     weights = [each.to_local() if hasattr(each, "to_local") else each for each in trained.parameters()]
     result[name] = hashlib.sha256(b"".join(each.detach().cpu().numpy().tobytes() for each in weights)).hexdigest()
 if given.get("inspects"):

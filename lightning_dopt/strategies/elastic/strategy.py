@@ -36,6 +36,7 @@ from lightning_dopt.lightning import (
     rank_zero_warn,
 )
 from lightning_dopt.plan import Plan
+from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.strategies.base.written import OnWrite
 from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
@@ -135,6 +136,8 @@ class ElasticStrategy(ReplicaStrategy):
         )
         name = type(self).__name__
         check_elastic(self.plan, name)
+        if workers is None and WORKERS not in os.environ:  # asking for their number would mislead
+            refuse_hosted_run(name, f"{self._why_not_relayed()}; ")
         self.workers = check_int(name, "workers", _number(name, "workers", workers, WORKERS), 1)
         self.worker = check_int(name, "worker", _number(name, "worker", worker, WORKER), 0)
         if self.worker >= self.workers:
