@@ -7,9 +7,11 @@ import importlib
 import os
 import sys
 import tempfile
+import traceback
 import warnings
 from functools import cache
 from importlib import metadata
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -18,6 +20,7 @@ import torch.distributed as dist
 from lightning.fabric.utilities import registry
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
+from torch._subclasses import fake_tensor
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 from torch.optim import Optimizer
 
@@ -44,6 +47,8 @@ def skip_idle_work() -> None:
         for name in ("cuda", "xpu", "mtia"):  # torch.manual_seed notes the whole stack for each
             getattr(torch, name).manual_seed_all = lambda seed: None
     dynamic_rendezvous.get_method_name = lambda depth=2: ""  # torchrun reads the source of the whole stack for its log
+    # So does each new operation on a DTensor, for the text of an error.
+    fake_tensor.traceback = SimpleNamespace(**vars(traceback) | {"extract_stack": list})
 
 
 def _move_metrics_if_needed() -> None:
