@@ -36,9 +36,8 @@ def test_each_case_is_in_one_part(request):
 def test_ci_runs_every_part_once():
     makefile, script = ((ROOT / name).read_text() for name in ("Makefile", ".ci/run"))
     targets = re.findall(r"^(?:timed|queue .*) (test\S*)$", script, re.MULTILINE)
-    assert [re.search(rf"^{target}:.*\n.*--part (\w+)", makefile, re.MULTILINE)[1] for target in targets] == [
-        *parts.PARTS
-    ]
+    run = [re.search(rf"^{target}:.*\n.*--part (\w+)", makefile, re.MULTILINE)[1] for target in targets]
+    assert sorted(run) == sorted(parts.PARTS)
 
 
 @pytest.mark.parametrize("failing", ["nothing", "lint", "test", "install"])
