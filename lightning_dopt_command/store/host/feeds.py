@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -36,6 +37,8 @@ class Feeds:
         self._journal = journal
         self.heard: dict[str, Visit] = {}
         """The last visit of each named client that has not said goodbye."""
+        self._left: deque[str] = deque(maxlen=VISITORS)
+        """The clients that have. One may connect again, if the answer was lost."""
         self.served = 0
         """Bytes that the feeds have sent to other machines."""
 
@@ -67,13 +70,15 @@ class Feeds:
                     return
                 if message.data == wire.GOODBYE:
                     self.heard.pop(client, None)
-                    return
+                    self._left.append(client)
+                    with contextlib.suppress(ConnectionError):
+                        await socket.send_str(wire.GOODBYE_HEARD)
         finally:
             sender.cancel()
             connection.cut()
 
     def _hear(self, client: str, name: str) -> None:
-        if not name:
+        if not name or client in self._left:
             return
         # A machine's new process takes the place of one that has crashed.
         others = [(other, last) for other, last in self.heard.items() if last.name != name]

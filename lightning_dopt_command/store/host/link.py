@@ -36,6 +36,8 @@ STALL = 15.0
 """Seconds for which a request may make no progress, while the host is there."""
 CATCH_UP = 1.0
 """Seconds for which a read waits until the mirror has the client's own writes. Then it asks the host."""
+GOODBYES = 4
+"""Tries to say goodbye. A host that has heard none waits for this machine at the end of the run."""
 TICK = 0.1
 
 
@@ -66,6 +68,7 @@ class ClientLink:
         self._history: str | None = None
         self._is_rewound = False
         self._name = name
+        self._owes_goodbye = bool(name)
         self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion, Resolver())
         self.dialer = self._dial()
         self._ticked = time.monotonic()
@@ -207,22 +210,25 @@ class ClientLink:
 
     async def close(self) -> None:
         """Tell the host that this machine has finished, and end all connections."""
-        if self._name and self._known and self._socket is None:
-            await self._reopen_feed()
-        if self._socket is not None and self.silence() < SILENCE:
-            socket = self._socket
-            with contextlib.suppress(*FAILURES):
-                await socket.send_str(wire.GOODBYE)
-                await self.until(lambda: self._socket is not socket, CATCH_UP)  # the host hangs up
+        for _ in range(GOODBYES):
+            if self._owes_goodbye and self.silence() < SILENCE:
+                await self._say_goodbye()
         self._keeper.cancel()
         await asyncio.wait([self._keeper])
         await self.dialer.close()
 
-    async def _reopen_feed(self) -> None:
-        """Try at once to replace a feed that was reset. Do not wait for a host that counts as away."""
-        self._dialed = -math.inf
-        self._failure = None
-        await self.until(lambda: self._socket is not None or self._failure is not None, SILENCE - self.silence())
+    async def _say_goodbye(self) -> None:
+        """Try once, on a new feed if the last one was reset."""
+        if self._socket is None:
+            self._dialed = -math.inf
+            self._failure = None
+            await self.until(lambda: self._socket is not None or self._failure is not None, SILENCE - self.silence())
+        socket = self._socket
+        if socket is None:
+            return
+        with contextlib.suppress(*FAILURES):
+            await socket.send_str(wire.GOODBYE)
+        await self.until(lambda: not self._owes_goodbye or self._socket is not socket, CATCH_UP)
 
     def _clock(self) -> float:
         """Return the seconds for which this event loop has been awake. A pause of this process is not the host's silence."""
@@ -336,6 +342,8 @@ class ClientLink:
             if message.type is WSMsgType.BINARY:
                 if self.mirror.apply(headers[wire.EPOCH], decoder.decode(message.data)):
                     self._fed = time.monotonic()
+            elif message.data == wire.GOODBYE_HEARD:
+                self._owes_goodbye = False
             elif message.type is WSMsgType.TEXT:
                 for number in self._moved.keys() & set(json.loads(message.data)):
                     self._moved[number] = self._clock()

@@ -62,6 +62,8 @@ KEEPALIVE = 1.0
 """Seconds between two messages on a quiet feed, in each direction."""
 GOODBYE = "goodbye"
 """The last message of a client that has finished."""
+GOODBYE_HEARD = '["goodbye"]'
+"""The host's answer. Earlier releases take it for a list of requests, and ignore it."""
 BBR = "bbr"
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")

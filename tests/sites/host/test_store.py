@@ -14,6 +14,8 @@ import traceback
 import pytest
 
 from lightning_dopt.errors import as_refusal
+from lightning_dopt_command.hosted import joining
+from lightning_dopt_command.store import places
 from lightning_dopt_command.store.host import index, journal, objects, wire
 from lightning_dopt_command.store.host.invitation import VARIABLE
 from lightning_dopt_command.store.host.link import ClientLink
@@ -201,6 +203,35 @@ def test_a_client_says_goodbye_just_after_a_reset(host, invitation):
             assert not host.visitors()
 
     asyncio.run(use())
+
+
+def test_a_goodbye_is_repeated_if_a_reset_has_swallowed_it(host, invitation):
+    async def use():
+        async with Relay(host.port) as relay:
+            async with client(invitation.at(relay.address), "b") as store:
+                await store.keys("rounds")
+                relay.forget()
+                asyncio.get_running_loop().call_later(0.05, relay.reset)
+            assert not host.visitors()
+
+    asyncio.run(use())
+
+
+def test_a_machine_leaves_wherever_its_connection_is_reset(host, invitation):
+    async def use(after):
+        async with Relay(host.port) as relay:
+            reset = relay.reset
+
+            def reset_once():
+                relay.reset_every = float("inf")
+                reset()
+
+            relay.reset, relay.reset_every = reset_once, after
+            await joining._say_goodbye(places.RunPlace.of(invitation.at(relay.address)), "b")
+            assert not host.visitors(), after
+
+    for after in range(0, 4000, 200):
+        asyncio.run(use(after))
 
 
 def test_each_failure_has_its_own_line_without_the_secret(invitation):
