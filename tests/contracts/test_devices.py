@@ -27,7 +27,7 @@ SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
 READS = {"l-greco", "byte budget", "choco budget", "l_greco", "dilocox", "fedce", "fedzip"}
 """Methods that choose by values, which the host reads once per round."""
 DECIDES_ONCE = {"slow_link"}
-"""Methods whose ranks each read one number after the first round: whether their classes differ."""
+"""Methods in which each rank reads one number after the first round, to see if the classes differ."""
 
 
 @pytest.fixture(scope="module")

@@ -148,7 +148,7 @@ def forecast(
         if validate_every > 0 and step % validate_every == 0:
             run.validate()
     run.finish()
-    # Fitted rounds may have become long enough for them.
+    # Fitted rounds may have become long enough for own outer steps.
     if of_own_steps := engine.memory().get("own steps"):
         memory["own steps"] = of_own_steps
 

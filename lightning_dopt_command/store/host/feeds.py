@@ -38,7 +38,7 @@ class Feeds:
         self.heard: dict[str, Visit] = {}
         """The last visit of each named client that has not said goodbye."""
         self._left: deque[str] = deque(maxlen=VISITORS)
-        """The clients that have. One may connect again, if the answer was lost."""
+        """The clients that have said goodbye. One may connect again, if the answer was lost."""
         self.served = 0
         """Bytes that the feeds have sent to other machines."""
 
