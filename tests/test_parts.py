@@ -44,7 +44,7 @@ def test_ci_runs_every_part_once():
 def test_ci_continues_after_a_failure_and_reports_it(failing, tmp_path):
     script = shutil.copytree(ROOT / ".ci", tmp_path / "clone" / ".ci") / "run"
     for name in ("make", "tc", "chromium", "weed"):
-        (tmp_path / name).write_text(f'#!/bin/sh\necho "$1" >> made; test "$1" != {failing}')
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "$1" >> made; echo "E   in $1"; seq 50; test "$1" != {failing}')
         (tmp_path / name).chmod(0o755)
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     done = subprocess.run(["bash", script], env=environment, capture_output=True, text=True)
@@ -57,6 +57,8 @@ def test_ci_continues_after_a_failure_and_reports_it(failing, tmp_path):
     results = dict(re.findall(r"^(\S+) +\d+:\d\d  (\w+)$", done.stdout, re.MULTILINE))
     assert [results[name] for name in expected] == ["FAILED" if name == failing else "ok" for name in expected]
     assert done.returncode == (failing != "nothing")
+    repeated = re.findall(r"The errors of (\S+):\nE   in \1\n", done.stdout[-1000:])
+    assert repeated == [name for name in expected if name == failing]
 
 
 def test_a_new_case_is_quick_unless_it_starts_ranks():
