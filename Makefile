@@ -16,6 +16,13 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := -m pip install -q --no-compile
 PYTEST := -m pytest -raR
 
+# INSTALLER=uv fills the two large environments several times faster. It is not the default, since it ignores pip's settings.
+ifeq ($(INSTALLER),uv)
+install_into = $(1)/bin/python $(INSTALL) -c constraints.txt uv && $(1)/bin/python -m uv pip install -q
+else
+install_into = $(1)/bin/python $(INSTALL)
+endif
+
 packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
 quicker_starts = cp tests/support/rare_collections.pth "$(call packages,$(1))"
 
@@ -28,15 +35,15 @@ install: $(STAMP)
 
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python $(INSTALL) -c constraints.txt torch torchvision
-	$(BIN)/python $(INSTALL) -c constraints.txt -e '.[recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,quantize,trl,ray,test,lint,docs]'
+	$(call install_into,$(VENV)) -c constraints.txt torch torchvision
+	$(call install_into,$(VENV)) -c constraints.txt -e '.[recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,quantize,trl,ray,test,lint,docs]'
 	$(call quicker_starts,$(VENV))
 	touch $(STAMP)
 
 run: $(STAMP)  ## time two hosted machines behind a slow link, and one machine, to the same loss
 	$(BIN)/python -m recipes.demo
 
-headline: $(STAMP)  ## the same, and write its result into the README and the manual; needs a quiet machine
+headline: $(STAMP)  ## the same three times, and write the median into the README and the manual; needs a quiet machine
 	$(BIN)/python -m benchmarks.headline
 
 tables: $(STAMP)  ## measure all tables with a loss of slow_link again, after a change of its defaults
@@ -120,7 +127,7 @@ oldest-env: $(OLDEST)/.installed
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python $(INSTALL) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]' bitsandbytes
+	$(call install_into,$(OLDEST)) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]' bitsandbytes
 	$(OLDEST)/bin/python $(INSTALL) --no-deps --upgrade --target $(OLDEST)/quantize transformers==4.53.0
 	$(call quicker_starts,$(OLDEST))
 	touch $@
