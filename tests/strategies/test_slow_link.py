@@ -120,15 +120,16 @@ def test_refusals_name_the_option(options):
 @pytest.mark.parametrize(
     ("plan", "steps", "advice"),
     [
-        (plans.diloco(75), 6000, "take outer momentum 0.5"),
-        (plans.diloco(100), 300, "take outer momentum 0.5 and rounds of at most 75 steps"),
-        (plans.slow_link(50), 100, "take rounds of at most 25 steps"),
-        (plans.noloco(50), 100, "take rounds of at most 25 steps"),
-        (plans.isoloco(10), 100, "take outer momentum 0.5"),
+        (plans.diloco(75), 6000, "use outer momentum 0.5"),
+        (plans.diloco(100), 300, "use outer momentum 0.5 and rounds of at most 75 steps"),
+        (plans.slow_link(50), 100, "use rounds of at most 25 steps"),
+        (plans.noloco(50), 100, "use rounds of at most 25 steps"),
+        (plans.noloco(3), 6, "use a round after every step"),
+        (plans.isoloco(10), 100, "use outer momentum 0.5"),
         (
             dopt.Plan([dopt.Sync(dopt.Every(10), outer=functools.partial(torch.optim.SGD, lr=1, momentum=0.9))]),
             100,
-            "take outer momentum 0.5",
+            "use outer momentum 0.5",
         ),
         (plans.diloco(10), 1000, None),
         (plans.diloco(500, outer_momentum=0.5), 6000, None),

@@ -42,11 +42,12 @@ def few_rounds(plan: Plan, steps: float) -> str | None:
             advice.append(f"outer momentum {MODERATE}")
         enough = rounds_needed(min(momentum, MODERATE))
         if rounds < enough:
-            advice.append(f"rounds of at most {max(1, int(active // enough))} steps")
+            longest = int(active // enough)
+            advice.append(f"rounds of at most {longest} steps" if longest > 1 else "a round after every step")
         unit = "round" if rounds == 1 else "rounds"
         return (
             f"{steps:.0f} steps are {rounds} {unit}, too few for outer momentum {momentum:g}, which "
-            f"overshoots with fewer than about {needed}: take {' and '.join(advice)}"
+            f"overshoots with fewer than about {needed}: use {' and '.join(advice)}"
         )
     return None
 

@@ -470,5 +470,5 @@ def _number(owner: str, name: str, given: int | None, variable: str) -> int:
         return given
     text = os.environ.get(variable, "")
     if not text.isdigit():
-        raise RefusalError(f"{owner}({name}=...): give it, set {variable}, or use `dopt workers`")
+        raise RefusalError(f"{owner}({name}=...): pass this argument, set {variable}, or use `dopt workers`")
     return int(text)

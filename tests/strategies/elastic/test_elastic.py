@@ -324,7 +324,7 @@ def test_plans_that_have_no_meaning_here_are_refused(name: str) -> None:
 def test_options(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in (WORKER, WORKERS, LIGHTHOUSE):
         monkeypatch.delenv(variable, raising=False)
-    with pytest.raises(ValueError, match=r"ElasticStrategy\(workers=\.\.\.\): give it, set DOPT_WORKERS"):
+    with pytest.raises(ValueError, match=r"ElasticStrategy\(workers=\.\.\.\): pass this argument, set DOPT_WORKERS"):
         ElasticStrategy()
     with pytest.raises(ValueError, match="where is it"):
         ElasticStrategy(workers=2, worker=1)
