@@ -1,9 +1,9 @@
 # Data parallel with 8-bit gradients and error feedback.
 # Command:   dopt fit -c recipes/llm/compressed_ddp.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 2 min (one run)
 # Expected:  val/loss about 1.78, comm/bytes 1.45 GB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

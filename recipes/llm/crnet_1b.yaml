@@ -1,9 +1,11 @@
 # CR-Net of the published 1B shape: 582.4 M parameters (dense 1339.1 M).
 # Command:   dopt fit -c recipes/llm/crnet_1b.yaml
-# Hardware:  8 GPUs, 8 processes; nobody has run this file yet, it needs C4 as tokens of a 32,000-word vocabulary in data/
-# Wall clock: not measured (no min, no hours)
+# Hardware:  8 GPUs, 8 processes
+# Data:      C4 in data/, tokenized with a vocabulary of 32,000
+# Wall clock: no timing exists, since this file has not been run
 # Expected:  val/loss 2.723, if the published perplexity 15.22 is met
-# Rank 448: the rank that gives the published 583 M parameters. Learning rate and decay are CoLA's, as CR-Net's are not known to us.
+# Rank 448 gives the published 583 M parameters.
+# The learning rate and the weight decay are CoLA's, since we do not know CR-Net's.
 
 seed_everything: 0
 trainer:

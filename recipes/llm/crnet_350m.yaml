@@ -1,9 +1,11 @@
 # CR-Net of the published 350M shape: 178.5 M parameters (dense 368.0 M).
 # Command:   dopt fit -c recipes/llm/crnet_350m.yaml
-# Hardware:  8 GPUs, 8 processes; nobody has run this file yet, it needs C4 as tokens of a 32,000-word vocabulary in data/
-# Wall clock: not measured (no min, no hours)
+# Hardware:  8 GPUs, 8 processes
+# Data:      C4 in data/, tokenized with a vocabulary of 32,000
+# Wall clock: no timing exists, since this file has not been run
 # Expected:  val/loss 2.942, if the published perplexity 18.95 is met
-# Rank 224: ours: the largest multiple of 32 with at most CoLA's parameters. Learning rate and decay are CoLA's, as CR-Net's are not known to us.
+# Rank 224 is our choice: the largest multiple of 32 that gives no more parameters than CoLA has.
+# The learning rate and the weight decay are CoLA's, since we do not know CR-Net's.
 
 seed_everything: 0
 trainer:

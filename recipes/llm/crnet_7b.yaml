@@ -1,9 +1,11 @@
 # CR-Net of the published 7B shape: 1704.1 M parameters (dense 6738.4 M).
 # Command:   dopt fit -c recipes/llm/crnet_7b.yaml
-# Hardware:  8 GPUs, 8 processes; nobody has run this file yet, it needs C4 as tokens of a 32,000-word vocabulary in data/
-# Wall clock: not measured (no min, no hours)
+# Hardware:  8 GPUs, 8 processes
+# Data:      C4 in data/, tokenized with a vocabulary of 32,000
+# Wall clock: no timing exists, since this file has not been run
 # Expected:  val/loss 2.619, if the published perplexity 13.72 after 80,000 steps is met
-# Rank 512: the paper's. Learning rate and decay are CoLA's, as CR-Net's are not known to us.
+# Rank 512 is the paper's.
+# The learning rate and the weight decay are CoLA's, since we do not know CR-Net's.
 
 seed_everything: 0
 trainer:

@@ -1,9 +1,9 @@
 # Lightning's own DDP, for comparison.
 # Command:   dopt fit -c recipes/llm/ddp.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 2.5 min (one run)
-# Expected:  val/loss about 1.78 (5.7 GB of gradients per worker by the ring all-reduce formula; DDP does not
-#            count)
+# Expected:  val/loss about 1.78
+#            DDP does not count its bytes; a ring all-reduce sends 5.7 GB of gradients from each rank
 
 seed_everything: 0
 trainer:

@@ -1,9 +1,9 @@
 # DES-LOC: parameters every 30 steps, first moments every 90, second moments every 180.
 # Command:   dopt fit -c recipes/llm/desloc.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: about 4 min (one run, while others kept both cores busy)
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
+# Wall clock: about 4 min (one run)
 # Expected:  val/loss about 1.99, comm/bytes 280 MB, of which 191 MB are parameters
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

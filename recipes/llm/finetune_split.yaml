@@ -4,7 +4,7 @@
 #            (in a clone also: dopt fit -c recipes/llm/finetune_split.yaml)
 # Data:      all machines need the same
 # Stopped:   the same commands continue the run; --name NAME starts another one
-# Export:    dopt export runs/llm_finetune_split my_model, on the host
+# Export:    on the host, dopt export dopt_run my_model; on a single machine: dopt export runs/llm_finetune_split my_model
 # Hardware:  all GPUs of each machine, or its CPU
 # Expected:  val/loss falls as with llm/finetune on one machine
 

@@ -1,9 +1,9 @@
-# Gossip over the one-peer exponential graph; with 2 workers every round is the mean of both. gossip_int8.yaml has four.
+# Gossip with one neighbor in each step. With two ranks that is the exact mean; llm/gossip_int8 has four.
 # Command:   dopt fit -c recipes/llm/gossip.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 2 min (one run)
 # Expected:  val/loss about 1.73, comm/bytes 5.7 GB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

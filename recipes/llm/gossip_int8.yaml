@@ -1,9 +1,9 @@
-# Gossip with one peer per step, 8 bits per weight: changes of public copies are sent. Every worker reads other files.
+# Gossip with one neighbor in each step and 8 bits per weight. Each rank reads different files.
 # Command:   dopt fit -c recipes/llm/gossip_int8.yaml
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well (load 8 to 12)
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
 # Wall clock: 1.5 min (one run)
 # Expected:  val/loss about 2.08, comm/bytes 198 MB (32 bits on a ring: 2.11, 1.56 GB)
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

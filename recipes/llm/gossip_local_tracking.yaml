@@ -1,9 +1,9 @@
-# K-GT: gradient tracking with four local steps, as a plan by the name of its function (needs jsonargparse 4.41).
+# K-GT: gradient tracking with an exchange every four steps (needs jsonargparse 4.41).
 # Command:   dopt fit -c recipes/llm/gossip_local_tracking.yaml
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well (load 8 to 12)
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
 # Wall clock: 2.6 min (one run)
 # Expected:  val/loss about 2.11, comm/bytes 780 MB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

@@ -1,9 +1,9 @@
-# Gradient tracking on a ring: exact although every worker reads other files, for two messages per neighbor and step.
+# Gradient tracking on a ring: a second message in each step corrects for the different files of the ranks.
 # Command:   dopt fit -c recipes/llm/gossip_tracking.yaml
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well (load 8 to 12)
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
 # Wall clock: 2.7 min (one run)
 # Expected:  val/loss about 2.00, comm/bytes 3.1 GB (plain gossip on this ring: 2.11, 1.56 GB)
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

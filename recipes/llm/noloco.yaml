@@ -1,9 +1,9 @@
-# NoLoCo: every 30 steps each of four workers meets one other.
+# NoLoCo: every 30 steps each of four ranks averages with one random partner.
 # Command:   dopt fit -c recipes/llm/noloco.yaml
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: about 4 min (one run, while others kept both cores busy)
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
+# Wall clock: about 4 min (one run)
 # Expected:  val/loss of the mean model about 2.25 after 240 steps, comm/bytes 102 MB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

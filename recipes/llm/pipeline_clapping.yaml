@@ -1,9 +1,9 @@
-# A model in two stages: activations and their gradients travel as 4-bit changes against the step before (Clapping-FU).
+# A pipeline of two stages with Clapping-FU: a repeated batch sends only the change of its activations, in 4 bits.
 # Command:   dopt fit -c recipes/llm/pipeline_clapping.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: 4 min beside other runs (one run)
-# Expected:  val/loss about 2.14, comm/bytes of rank 0 359 MB, with four validations, whose activations are not packed
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
+# Wall clock: about 4 min (one run)
+# Expected:  val/loss about 2.14, comm/bytes of rank 0 359 MB, including four uncompressed validations
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

@@ -5,7 +5,7 @@
 # New run:   add --name NAME, and give `dopt host` and `dopt join` a new --dir
 # Export:    dopt export runs/llm_pretrain my_model; after a hosted run: dopt export dopt_run my_model
 # Hardware:  all GPUs of the machine; on a CPU add --model.layers 2 --model.width 128 --data.context 128 --model.tokens 1M
-# Expected:  val/loss falls from the logarithm of the vocabulary, and once more in the last fifth of the run
+# Expected:  val/loss starts at log(vocabulary size), and drops again when the learning rate decays
 
 seed_everything: 0
 ckpt_path: last

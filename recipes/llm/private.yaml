@@ -1,11 +1,12 @@
-# Fine-tune LoRA adapters with differential privacy: no rank and no reader of the model learns much about one example.
+# Fine-tune LoRA adapters with differential privacy: neither the messages nor the model reveal much about one example.
 # Command:   dopt fit -c llm/private --model.name HuggingFaceTB/SmolLM2-135M-Instruct --data.path chats.jsonl
 #            (needs the extras finetune and privacy)
-# Machines:  a cluster (docs/guides/clusters.md), since a hosted run refuses privacy; each names its own --data.path
+# Machines:  use a cluster (docs/guides/clusters.md), since a hosted run refuses differential privacy;
+#            each machine may have its own --data.path
 # Budget:    the noise is chosen so that the steps of the run spend max_epsilon; delta must be below 1 / examples
 # Export:    dopt export runs/llm_private/checkpoints/last.ckpt my_model
 # Hardware:  all GPUs of the machine, or its CPU, on which the example chats take some minutes
-# Expected:  val/loss falls, with few examples far less than without noise; privacy/epsilon ends just below 8
+# Expected:  privacy/epsilon ends just below 8. With few examples, val/loss falls far less than without noise
 
 seed_everything: 0
 ckpt_path: last
@@ -26,18 +27,18 @@ trainer:
         noise_multiplier: null
         max_epsilon: 8.0
         delta: 1.0e-5
-        max_grad_norm: 0.1  # below the norm of nearly every example, which suits Adam
+        max_grad_norm: 0.1  # nearly every example's gradient is clipped, which suits Adam
         at_once: 1
         private_validation: true
 model:
   class_path: lightning_dopt.recipes.llm.finetune.CausalLM
   init_args:
     name: HuggingFaceTB/SmolLM2-135M-Instruct
-    lora: 1  # every trained element gets noise
-    lr: 0.015  # Adam divides by the noise, which leaves a small part of this rate for the signal
+    lora: 1  # a low rank, since every trained weight gets noise
+    lr: 0.015  # high, since Adam divides each step by the size of the noise
     default_steps: 48  # unless the trainer has max_epochs or max_steps
 data:
   class_path: lightning_dopt.recipes.llm.finetune.TextData
   init_args:
     path: null  # a file or a folder; null takes the example chats of the package
-    batch_size: 64  # the most examples in a step; with thousands of examples take 256 or more
+    batch_size: 64  # the upper limit of a randomly drawn batch; with thousands of examples, take 256 or more

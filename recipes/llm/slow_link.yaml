@@ -1,6 +1,6 @@
-# The method to take over a slow link: weight changes in a few bits, in rounds that fit the link.
+# The first choice for a slow link: it sends weight changes in a few bits, and adapts its rounds to the link.
 # Command:   dopt fit -c recipes/llm/slow_link.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 1 min
 # Expected:  val/loss falls below 2; it depends on the rounds, which adapt to the link and the processor
 

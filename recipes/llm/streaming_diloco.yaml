@@ -1,9 +1,9 @@
-# Streaming DiLoCo: two fragments of two blocks each, four bits, three steps for a message.
+# Streaming DiLoCo: the model travels in two fragments and four bits, and training continues for three steps meanwhile.
 # Command:   dopt fit -c recipes/llm/streaming_diloco.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: about 12 min (one run, while others kept both cores busy)
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
+# Wall clock: about 12 min (one run)
 # Expected:  val/loss about 1.97, comm/bytes 24.5 MB (diloco.yaml, with 8-bit messages: 48 MB)
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

@@ -1,8 +1,8 @@
 # Two sites of two processes: mean gradients inside a site in every step, DiLoCo between the sites every 30 steps.
 # Command:   dopt fit -c recipes/llm/two_sites.yaml
-#            on two machines of 8 devices see docs/guides/clusters.md
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: not measured; about as many CPU min per token as diloco.yaml
+#            for two machines with 8 devices each, see docs/guides/clusters.md
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
+# Wall clock: not measured; a token should take about as long as in diloco.yaml, which runs for 2 min
 # Expected:  not measured; val/loss near that of diloco.yaml after as many steps
 
 seed_everything: 0

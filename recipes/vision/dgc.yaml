@@ -1,9 +1,9 @@
 # Deep Gradient Compression: one per cent of each gradient, after a warm-up; SGD without momentum (needs jsonargparse 4.41).
 # Command:   dopt fit -c recipes/vision/dgc.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well (load 9 to 20)
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: 2.2 min (one run)
 # Expected:  val/acc about 0.958, comm/bytes 17.8 MB (of which 11 in the warm-up)
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

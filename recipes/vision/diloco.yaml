@@ -1,9 +1,9 @@
 # DiLoCo with 4-bit messages every 11 steps, on scikit-learn's digits.
 # Command:   dopt fit -c recipes/vision/diloco.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 1.5 min (one run)
 # Expected:  val/acc about 0.967, comm/bytes 2.9 MB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

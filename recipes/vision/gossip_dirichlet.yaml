@@ -1,9 +1,9 @@
-# Gossip that overlaps with computation, on digits whose classes are dealt out unevenly (alpha 0.1).
+# Gossip that overlaps with computation, on digits with different classes on each rank (Dirichlet 0.1).
 # Command:   dopt fit -c recipes/vision/gossip_dirichlet.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 1 min (one run)
 # Expected:  val/acc about 0.944, comm/bytes 244 MB
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

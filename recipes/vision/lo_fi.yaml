@@ -1,9 +1,9 @@
-# lo-fi from scratch: no message until one average at the end; meant for fine-tuning (pretrained: true).
+# lo-fi from scratch: the ranks average only once, at the end. The method is meant for fine-tuning (pretrained: true).
 # Command:   dopt fit -c recipes/vision/lo_fi.yaml
-# Hardware:  CPU, 2 processes of 1 thread each, on a machine of 2 cores that others used as well
+# Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
 # Wall clock: about 1.5 min (one run)
-# Expected:  val/acc about 0.953 of the mean of both workers, comm/bytes 0 before the end
-#            comm/bytes leaves out the start and the means of the model for validations; comm/total_bytes has all
+# Expected:  val/acc about 0.953 of the mean of both ranks, comm/bytes 0 before the end
+#            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0
 trainer:

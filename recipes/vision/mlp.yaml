@@ -1,7 +1,7 @@
 # The smallest task, to try a method by its name: `--trainer.strategy NAME` takes those of `dopt list`.
 # Command:   dopt fit -c recipes/vision/mlp.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together (one run)
+# CPU time:  under 0.5 min for both processes together (one run)
 # Expected:  val/accuracy about 0.97
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # G-Designer: a graph autoencoder connects five digit classifiers, one of which lies.
 # Command:   dopt fit -c recipes/papers/agents/g_designer.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/accuracy about 0.91
 
 seed_everything: 0

@@ -2,8 +2,8 @@
 # Command:   dopt fit -c recipes/papers/audit/generator.yaml
 # Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 1 min for both together (one run)
-# Expected:  val/loss
+# CPU time:  under 1 min for both processes together (one run)
+# Expected:  val/loss, the squared error of the reconstructed images, is logged; no value was recorded
 
 seed_everything: 0
 trainer:

@@ -1,10 +1,10 @@
 # Data hyper-cleaning: weights of training samples, 30 % of which have wrong labels, chosen by held-out samples (SPARKLE).
 # Command:   dopt fit -c recipes/papers/bilevel/cleaning.yaml
-#            --trainer.devices=8 for eight workers; --trainer.strategy.class_path=lightning_dopt.DSOBAStrategy for D-SOBA;
-#            --data.init_args.dataset=mnist --data.init_args.root=FOLDER --model.init_args.pixels=784 --model.init_args.samples=NUMBER (the error tells it)
-#            for files of one's own
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: 2.3 min (one run, load about 8)
+#            --trainer.devices=8 for eight ranks; --trainer.strategy.class_path=lightning_dopt.DSOBAStrategy for D-SOBA;
+#            --data.init_args.dataset=mnist --data.init_args.root=FOLDER --model.init_args.pixels=784 --model.init_args.samples=NUMBER (an error names the right number)
+#            for your own files
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
+# Wall clock: 2.3 min (one run)
 # Expected:  val/acc about 0.956, val/auc 0.97 (weights of right labels above those of wrong ones), val/upper_loss 0.20
 
 seed_everything: 0

@@ -1,10 +1,10 @@
 # Hyper-parameter tuning: a weight decay for every weight, chosen by held-out samples (SPARKLE).
 # Command:   dopt fit -c recipes/papers/bilevel/tuning.yaml
-#            --trainer.devices=8 for eight workers; --trainer.strategy.class_path=lightning_dopt.DSOBAStrategy for D-SOBA;
+#            --trainer.devices=8 for eight ranks; --trainer.strategy.class_path=lightning_dopt.DSOBAStrategy for D-SOBA;
 #            --data.init_args.dataset=mnist --data.init_args.root=FOLDER --model.init_args.pixels=784
-#            for files of one's own
-# Hardware:  CPU, 4 processes of 1 thread each, on a machine of 2 cores that others used as well
-# Wall clock: 2.3 min (one run, load about 8)
+#            for your own files
+# Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
+# Wall clock: 2.3 min (one run)
 # Expected:  val/acc about 0.953, val/upper_loss 0.139
 
 seed_everything: 0

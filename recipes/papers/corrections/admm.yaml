@@ -1,7 +1,7 @@
 # The continual form of robust ADMM on digits, with one of two clients per round and noise on both links.
 # Command:   dopt fit -c recipes/papers/corrections/admm.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.30, val/accuracy 0.93
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # Heavy ball with step decay and large batches, on digits.
 # Command:   dopt fit -c recipes/papers/corrections/heavy_ball.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.14, val/accuracy 0.97
 
 seed_everything: 0

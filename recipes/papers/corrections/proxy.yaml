@@ -1,7 +1,7 @@
 # ProxyProx on digits: each rank's data are its proxy for the data of both.
 # Command:   dopt fit -c recipes/papers/corrections/proxy.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.18, val/accuracy 0.95
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # Gradient regularization on digits with 30 % random labels.
 # Command:   dopt fit -c recipes/papers/corrections/regularization.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.52, val/accuracy 0.94
 
 seed_everything: 0

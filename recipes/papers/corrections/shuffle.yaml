@@ -1,7 +1,7 @@
 # One private pass of AC-SA on the smoothed hinge loss, in a simulation of the shuffle model.
 # Command:   dopt fit -c recipes/papers/corrections/shuffle.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.35; the noise differs between runs
 
 seed_everything: 0

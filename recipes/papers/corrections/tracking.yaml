@@ -1,7 +1,7 @@
 # Gradient tracking with variance reduction over noisy links, on digits.
 # Command:   dopt fit -c recipes/papers/corrections/tracking.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.18, val/accuracy 0.97
 
 seed_everything: 0

@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/papers/diffusion/digits.yaml
 # Needs:     pip install diffusers scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: about 1.5 min for both together (one run)
+# CPU time:  about 1.5 min for both processes together (one run)
 # Expected:  val/loss about 0.29 after 1,000 steps
 
 seed_everything: 0

@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/papers/graphs/hogwild.yaml
 # Needs:     pip install torch_geometric scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 1 min for both together (one run)
+# CPU time:  under 1 min for both processes together (one run)
 # Expected:  val/accuracy about 1.0 after 60 steps
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # CACL: three independent agents learn one protocol by a contrastive loss.
 # Command:   dopt fit -c recipes/papers/messages/cacl.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/reward about 0.78, val/cosine about 0.98
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # CommFormer: five agents learn a graph and a temporal gate from their team's reward.
 # Command:   dopt fit -c recipes/papers/messages/commformer.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/reward about 1.00, val/messages about 0.51
 
 seed_everything: 0

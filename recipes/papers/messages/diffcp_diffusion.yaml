@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/papers/messages/diffcp_diffusion.yaml
 # Needs:     pip install diffusers scikit-learn
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/diffusion about 0.21
 
 seed_everything: 0

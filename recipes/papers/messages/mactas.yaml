@@ -1,7 +1,7 @@
 # MACTAS: recurrent agents attend to each other's states; `--model.init_args.game reference` plays a game of mpe2.
 # Command:   dopt fit -c recipes/papers/messages/mactas.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/return about 1.00
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # MARDPG: search and store of a generated shop learn to raise their total sales.
 # Command:   dopt fit -c recipes/papers/messages/mardpg.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/sales about 1.08
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # A prototypical network on five digits; `dopt recipes run messages/prototypes` lets clients add five more.
 # Command:   dopt fit -c recipes/papers/messages/prototypes.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/accuracy about 0.99
 
 seed_everything: 0

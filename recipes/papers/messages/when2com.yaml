@@ -1,7 +1,7 @@
 # When2com: agents with a damaged view ask others for features in four bits.
 # Command:   dopt fit -c recipes/papers/messages/when2com.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/accuracy about 0.93
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # Who2com: six agents with views of digits each ask one other for its features.
 # Command:   dopt fit -c recipes/papers/messages/who2com.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 0.5 min for both together, after the start (one run)
+# CPU time:  under 0.5 min for both processes together, after the start (one run)
 # Expected:  val/accuracy about 0.95
 
 seed_everything: 0

@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/papers/objectives/bures.yaml
 # Needs:     pip install scikit-learn timm
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: under 1 min for both together (one run)
+# CPU time:  under 1 min for both processes together (one run)
 # Expected:  val/loss about 3.52
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # DiLoCoX on digits, with the rule of its paper for the rank and the length of rounds.
 # Command:   dopt fit -c recipes/papers/tuning/dilocox.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.16, val/accuracy 0.96
 
 seed_everything: 0

@@ -1,7 +1,7 @@
 # DiLoCo on digits with one outer learning rate per round, rounded from `dopt recipes run tuning/metagradient`.
 # Command:   dopt fit -c recipes/papers/tuning/metagradient.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.38, val/accuracy 0.92
 
 seed_everything: 0

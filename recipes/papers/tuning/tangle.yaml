@@ -1,7 +1,7 @@
 # TangleNAS on digits: the widths of three layers, searched by two ranks.
 # Command:   dopt fit -c recipes/papers/tuning/tangle.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.38, and the width 12 in all three layers
 
 seed_everything: 0

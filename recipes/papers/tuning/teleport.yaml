@@ -1,7 +1,7 @@
 # Teleportation before the first step, then local SGD on digits.
 # Command:   dopt fit -c recipes/papers/tuning/teleport.yaml
 # Hardware:  CPU, 2 processes of 1 thread each
-# Processor: less than 1 min for both together (one run)
+# CPU time:  less than 1 min for both processes together (one run)
 # Expected:  val/loss about 0.32, val/accuracy 0.94
 
 seed_everything: 0
