@@ -64,7 +64,9 @@ plugins:
         local_updates.md: methods/local_updates.md
         logging.md: guides/compare.md
         lowrank.md: methods/lowrank.md
+        measurements/forward_only.md: measurements/other_learning.md
         merging.md: methods/local_updates.md
+        methods/tuning.md: methods/corrections.md
         metrics.md: reference/metrics.md
         minmax.md: methods/minmax.md
         multinode.md: guides/clusters.md
@@ -183,8 +185,7 @@ nav:
               - Local learning: methods/local_learning.md
               - Min-max problems: methods/minmax.md
               - Bilevel optimization: methods/bilevel.md
-              - Second gradients and noisy links: methods/corrections.md
-              - Tuning by gradients: methods/tuning.md
+              - Corrections and tuning: methods/corrections.md
               - Measures, networks, objectives: methods/measures.md
               - Inference: methods/inference.md
               - Learned messages: methods/messages.md
@@ -234,8 +235,7 @@ nav:
           - Privacy: measurements/privacy.md
           - GPUs: measurements/gpu.md
           - Single papers:
-              - Time of inference: measurements/inference.md
-              - Forward passes only: measurements/forward_only.md
+              - Inference: measurements/inference.md
               - Bilevel and min-max: measurements/bilevel.md
               - Learned messages: measurements/messages.md
               - Corrections and tuning: measurements/corrections.md
