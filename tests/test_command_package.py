@@ -3,10 +3,13 @@
 import ast
 import importlib
 import pkgutil
+import re
 import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
+
+import pytest
 
 import lightning_dopt_command
 
@@ -52,3 +55,20 @@ def test_only_the_dispatcher_imports_the_main_package():
                 if module.partition(".")[0] == "lightning_dopt":
                     importers.add(file.name)
     assert importers == {"dispatch.py"}
+
+
+@pytest.mark.slow
+def test_one_helper_writes_a_file_and_renames_it():
+    """That is ``atomic``. These files rename on their own, since they move folders or files that were written earlier."""
+    root = PACKAGE.parent
+    rename = re.compile(r"os\.replace\(|\.rename\(|\)\.replace\(\w+\)")
+    sources = [file for name in ("lightning_dopt", PACKAGE.name, "recipes") for file in (root / name).rglob("*.py")]
+    assert {file.relative_to(root).as_posix() for file in sources if rename.search(file.read_text())} == {
+        "lightning_dopt/checkpoints/shard_folders.py",
+        "lightning_dopt/checkpoints/whole_files.py",
+        "lightning_dopt/export/folder.py",
+        "lightning_dopt_command/hosted/folder.py",
+        "lightning_dopt_command/store/host/objects.py",
+        "lightning_dopt_command/store/host/rewind.py",
+        "recipes/llm/finetune/cache.py",
+    }

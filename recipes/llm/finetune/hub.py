@@ -6,13 +6,13 @@ import hashlib
 import inspect
 import re
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from lightning_dopt.files import first_line
+from lightning_dopt_command import atomic
 
 from ...errors import InputError
 from ...splits import split_of
@@ -95,9 +95,8 @@ class DataSet:
         # The files have all rows of the split. Their folder is that of one revision, so the slice never gets stale.
         file = whole[0].with_name(f"slice-{hashlib.sha256(split.encode()).hexdigest()[:12]}.parquet")
         if not file.exists():
-            with self._loading(), tempfile.TemporaryDirectory(dir=file.parent) as folder:
-                rows.to_parquet(Path(folder, file.name))
-                Path(folder, file.name).replace(file)
+            with self._loading(), atomic.replacing(file) as temporary:
+                rows.to_parquet(temporary)
         return [file]
 
     @contextmanager
