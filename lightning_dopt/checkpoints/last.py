@@ -138,9 +138,7 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
 
     found = disks.from_first(disks.agreed("cannot list checkpoints", search_on_first_rank))
     if found:
-        rank_zero_warn(
-            f"ckpt_path='last' resumes from {found}, the newest checkpoint; leave ckpt_path out for a new run"
-        )
+        rank_zero_warn(f"ckpt_path='last' resumes from {found}, the newest checkpoint; remove ckpt_path for a new run")
     return found
 
 

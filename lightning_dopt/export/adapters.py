@@ -66,7 +66,10 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
     except (OSError, ValueError) as error:
         raise RefusalError(f"cannot load the base model {name}; name it with --base: {first_line(error)}") from error
     if "checksum" in training and training["checksum"] != causal_lm.checksum(model):
-        warnings.warn(f"{name} has other weights than the adapter was trained on; --base names a model", stacklevel=1)
+        warnings.warn(
+            f"{name} does not have the weights that the adapter was trained on; pass that model with --base",
+            stacklevel=1,
+        )
     if training.get("stops"):
         model.generation_config.eos_token_id = training["stops"]
     if dequantize and getattr(model.config, "quantization_config", None):

@@ -80,7 +80,9 @@ def export_checkpoint(
     _refuse_files(target, old, overwrite)
     source = os.path.expanduser(checkpoint)
     if step is not None and not may_be_run(series.split(layout.checkpoint_of(source))[0]):
-        raise RefusalError(f"--step {step}: is for hosted runs of slow_link, and {checkpoint} is none; leave it out")
+        raise RefusalError(
+            f"--step {step}: only applies to hosted runs of slow_link, and {checkpoint} is not one; remove it"
+        )
     if os.path.isfile(os.path.join(source, adapters.CONFIG)):
         if not merge or target.resolve() == Path(source).resolve():
             raise RefusalError(f"{checkpoint} is an exported adapter; --merge writes a whole model into another folder")
@@ -143,7 +145,9 @@ def _read(
     address, number = series.split(path)
     if not may_be_run(address):
         if number is not None:
-            raise RefusalError(f"--run {number}: is for hosted runs and buckets, and {address} is none; leave it out")
+            raise RefusalError(
+                f"--run {number}: only applies to hosted runs and buckets, and {address} is not one; remove it"
+            )
         if "://" in path and not path.startswith(("http://", "https://")):  # a save may have failed halfway
             path = addresses.surviving(shard_folders.surviving(path))
         return mean_checkpoint(path, trust, start)
@@ -174,5 +178,5 @@ def _read(
 def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:
     if names and not overwrite:
         raise FileExistsError(
-            f"{folder / min(names)} exists: take another folder, or replace its model with --overwrite"
+            f"{folder / min(names)} exists: use a different folder, or replace its model with --overwrite"
         )

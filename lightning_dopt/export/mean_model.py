@@ -58,7 +58,7 @@ def mean_checkpoint(path: str, trust: bool = False, start: Callable[[], nn.Modul
         return _mean_of_replicas(path, pointer, trust)
     refuse_without_weights(main, path)
     if "state_dict" not in main:
-        raise RefusalError(f"{path} is no checkpoint of Lightning: it has no 'state_dict'")
+        raise RefusalError(f"{path} is not a Lightning checkpoint: it has no 'state_dict'")
     if updates.KEY in main and not main["state_dict"]:
         module = start() if start is not None else _pretrained(path, main.get(KEY, {}))
         if isinstance(module, LightningModule):
@@ -123,12 +123,12 @@ def _read(path: str, trust: bool) -> State:
                 found = torch.load(file, map_location="cpu", weights_only=not trust, mmap=zipped)
         except pickle.UnpicklingError as error:
             if not zipped:
-                raise RefusalError(f"{path} is no checkpoint of Lightning") from error
+                raise RefusalError(f"{path} is not a Lightning checkpoint") from error
             raise RefusalError(f"{path} holds objects that could run code; if you trust it, add --trust") from error
         except Exception as error:  # torch raises many kinds for other files
             raise RefusalError(f"cannot read the checkpoint {path}: {first_line(error)}") from error
     if not isinstance(found, dict):
-        raise RefusalError(f"{path} is no checkpoint of Lightning: it holds a {type(found).__name__}")
+        raise RefusalError(f"{path} is not a Lightning checkpoint: it holds a {type(found).__name__}")
     return found
 
 

@@ -44,12 +44,10 @@ def take_place(strategy: Any) -> None:
     if machine is None:
         return
     if strategy.num_nodes not in (1, machine.count):
-        raise RefusalError(
-            f"num_nodes={strategy.num_nodes}: the host has --machines {machine.count}; leave num_nodes out"
-        )
+        raise RefusalError(f"num_nodes={strategy.num_nodes}: the host has --machines {machine.count}; remove num_nodes")
     if strategy.process_group_backend not in (None, "gloo"):
         raise RefusalError(
-            f"process_group_backend={strategy.process_group_backend!r}: leave it out under `dopt host` and `dopt join`, "
+            f"process_group_backend={strategy.process_group_backend!r}: remove it under `dopt host` and `dopt join`, "
             "which use gloo between machines and NCCL within one"
         )
     strategy.num_nodes = machine.count
@@ -75,7 +73,7 @@ def why_no_place() -> str:
     if not client.has_launcher():
         return ""
     if dist.is_initialized():
-        return "fixed ranks need a script that has made no process group before, and `dopt host --machines N`; or "
+        return "fixed ranks need `dopt host --machines N`, and a script that creates no process group itself; or "
     return "start `dopt host` with --machines N, the number of machines that train; or "
 
 

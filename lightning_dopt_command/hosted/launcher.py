@@ -150,7 +150,7 @@ class Launcher:
         if status == 0:
             return False
         if progress.stage != "training":
-            when = "on a refusal in" if progress.stage == "refused" else "after"
+            when = "on invalid input in" if progress.stage == "refused" else "after"
             self.say(f"the command has {_how(status)} {when} fit {progress.fits}, and will not be restarted")
             return False
         if not restarts.take():

@@ -99,7 +99,7 @@ class FixedRanks:
         if uplink.name not in names:
             raise RefusalError(
                 f"the run already has its {len(names)} machines ({', '.join(names)}); "
-                "to replace one, join with a copy of its folder, or else raise --machines of `dopt host`"
+                "to replace one, join with a copy of its folder, or restart `dopt host` with a larger --machines"
             )
         self.command.number = names.index(uplink.name)
         return self.command.number, len(names)
@@ -229,7 +229,7 @@ class FixedRanks:
         if not uplink.report.is_ready or self._has_finished():
             return ""
         if not uplink.is_connected:
-            return "the host, which does not answer; training continues when it is back"
+            return "the host, which is unreachable; training continues when it is back"
         if uplink.report.attempt:
             away = ", ".join(name for name in view.ended("") if name not in view.present)
             return away and f"{away}: not connected; if that machine has died, run the same `dopt join` there again"
@@ -279,7 +279,7 @@ class FixedRanks:
             await _until(lambda: self._cause() or all(uplink.view.ends) or stopped.is_set(), 2 * GRACE_AFTER_ERROR)
             command.cause = self._cause()
             if not command.cause and not all(uplink.view.ends):
-                command.cause = "another machine does not answer"
+                command.cause = "another machine is unreachable"
         await self._close()
 
     def _dependent(self, on_store: bool = False) -> list[str]:

@@ -69,7 +69,7 @@ class RankedRun:
             return None
         own = overview_of(name, _parsed(file.read_bytes().splitlines()), time.time(), in_lockstep=True)
         machines = [replace(machine, share=None) for machine in own.machines]
-        note = "The host does not answer, so this is only this machine's last report."
+        note = "The host is unreachable, so this is only this machine's last report."
         return replace(own, machines=machines, notes=[note], is_own_copy=True)
 
     async def stop(self, undo: bool) -> str | None:

@@ -108,7 +108,10 @@ class Stored:
         except status.NoRunError:
             if not places.is_hosted(self._address) or self._selected not in (None, 1):
                 raise
-            return Overview(self.name, notes=["Training has not started yet; the command may still be loading."])
+            return Overview(
+                self.name,
+                notes=["Training has not started yet; the command may be loading, or waiting for --machines."],
+            )
         runs = await series.count(reader)
         if self._selected is None and runs > series.number_of(reader.store):  # the next fit has begun
             await self.close()

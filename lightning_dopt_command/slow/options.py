@@ -161,5 +161,5 @@ def parse(words: Sequence[str]) -> Options:
     if given.disks is not None:
         given.disks = given.disks.resolve()
         if Path(program).absolute().is_relative_to(given.disks):
-            raise UsageError(f"--disks {given.disks}: nodes would not see {program} in it; take a new folder")
+            raise UsageError(f"--disks {given.disks}: nodes would not see {program} in it; use a different folder")
     return Options(command, str(Path(program).absolute()), **vars(given))

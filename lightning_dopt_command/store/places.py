@@ -72,7 +72,7 @@ class MachineFile:
 
 @cache
 def _say_damaged(file: Path) -> None:
-    print(f"passing over {file}, which is damaged; the next `dopt host` or `dopt join` replaces it", file=sys.stderr)
+    print(f"ignoring {file}, which is damaged; the next `dopt host` or `dopt join` replaces it", file=sys.stderr)
 
 
 def without_invitation(text: str) -> str:

@@ -76,7 +76,7 @@ def _complete(args: argparse.Namespace) -> None:
 
 def _read(args: argparse.Namespace) -> tuple[sources.Source, sources.Source]:
     if args.out.is_dir() or (args.out.exists() and not args.overwrite):
-        raise InputError(f"--out {args.out}: exists; name another file, or add --overwrite")
+        raise InputError(f"--out {args.out}: exists; use a different file, or add --overwrite")
     args.out.parent.mkdir(parents=True, exist_ok=True)
     return _source(args, "--path", args.path), _source(args, "--trusted", args.trusted)
 

@@ -81,7 +81,7 @@ class Weighing(BilevelModule):
         self._owners = self._first + owners[self._own]
         self._mass = torch.tensor([size for each in sizes.values() for size in each]) / shares.total
         if len(self._mass) < 2:
-            raise InputError("there is only one file or example to weigh; add others, or take --per example")
+            raise InputError("there is only one file or example to weigh; add more, or use --per example")
         self.logits = nn.Parameter(torch.zeros(len(self._mass)))
 
         self._batch = min(self.batch_size, shares.largest_share)

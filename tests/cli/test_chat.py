@@ -52,7 +52,7 @@ def test_a_merged_model_computes_what_was_trained(kind, quantize, recwarn) -> No
         assert "quantization" not in Path(folder, "config.json").read_text()
         assert transformers.AutoTokenizer.from_pretrained(folder).chat_template
         assert "| --model.lora_alpha | `7` |" in Path(folder, "README.md").read_text()
-    assert not [each for each in recwarn if "other weights" in str(each.message)]
+    assert not [each for each in recwarn if "does not have the weights" in str(each.message)]
 
 
 @QUANTIZES
@@ -78,7 +78,7 @@ def test_a_base_that_has_moved_or_changed() -> None:
     assert Path("out/tokenizer.model").read_bytes() == b"of SentencePiece"
     assert load("out").generation_config.eos_token_id == [0, 2]
     save_model(Path("base"), seed=1)
-    with pytest.warns(UserWarning, match="other weights than the adapter was trained on"):
+    with pytest.warns(UserWarning, match="does not have the weights that the adapter was trained on"):
         export([LAST, "other", "--merge"])
 
 

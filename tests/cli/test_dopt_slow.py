@@ -183,7 +183,7 @@ def test_one_line_without_the_rights(monkeypatch, capfd):
         ("--speed 3 -- true", "unknown option --speed"),
         ("-- no-such-program", "no-such-program: command not found"),
         ("--report /no/folder/r.json -- true", "must be a file in a folder that exists"),
-        ("--disks / -- true", "take a new folder"),
+        ("--disks / -- true", "use a different folder"),
     ],
 )
 def test_bad_options_end_with_one_line(capfd, words, message):

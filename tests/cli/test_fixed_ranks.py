@@ -173,7 +173,7 @@ def test_sealed_ranks_at_a_host_that_only_serves_listen_on_loopback_and_take_no_
     ("count", "job", "line"),
     [
         (1, {"strategies": ["gossip"]}, "start `dopt host` with --machines N"),
-        (2, {"strategies": ["gossip"], "nodes": 3}, "leave num_nodes out"),
+        (2, {"strategies": ["gossip"], "nodes": 3}, "remove num_nodes"),
         (2, {"strategies": ["tolerant"]}, "all fixed ranks restart if one fails"),
         (2, {"strategies": ["nccl"]}, "gloo between machines and NCCL within one"),
         (2, {"strategies": ["elastic_diloco"]}, "its workers open ports of their own"),

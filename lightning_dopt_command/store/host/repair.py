@@ -31,7 +31,7 @@ async def repair(folder: Path) -> str:
     damaged = [key for key in _last_written(run) if not is_whole(key, (run / key).read_bytes())]
     if not damaged:
         return ""
-    line = f"passing over {len(damaged)} damaged file{'s' * (len(damaged) > 1)} in {run}, such as {damaged[0]}"
+    line = f"ignoring {len(damaged)} damaged file{'s' * (len(damaged) > 1)} in {run}, such as {damaged[0]}"
     for key in damaged:
         _remove_index(run, key)
     lost = _first_lost_round(run, damaged)

@@ -36,7 +36,7 @@ async def rewind(typed: str, step: int, run: int | None = None) -> str:
     folder = Path(os.path.expanduser(typed))
     if not os.path.isfile(folder / OBJECTS / log.RUN):
         raise RefusalError(
-            f"{places.without_invitation(typed)} has no earlier models; give the --dir of a host that trains with slow_link"
+            f"{places.without_invitation(typed)} has no earlier models; pass the --dir of a host that trains with slow_link"
         )
     client, _ = await status.connect(series.address_of(str(folder / OBJECTS), run))
     await kept.model_at(client, step)  # a wrong step should not interrupt the host
@@ -60,7 +60,7 @@ async def _check(client: Client, record: log.Record) -> None:
     for site in await client.names(log.at("snapshots", record.step)):
         if await _is_whole(client, log.at("snapshots", record.step, site)):
             return
-    raise DamagedError(f"the model of step {record.reached} is damaged; take another --step")
+    raise DamagedError(f"the model of step {record.reached} is damaged; use a different --step")
 
 
 async def _is_whole(client: Client, key: str) -> bool:

@@ -86,7 +86,7 @@ class StageLoader:
         stored = getattr(model.config, "quantization_config", None)
         if stored and not stored.get("load_in_4bit"):
             raise InputError(
-                f"--model.split: cannot read the quantized weights of {module.name}; take the unquantized model, with "
+                f"--model.split: cannot read the quantized weights of {module.name}; use the unquantized model, with "
                 "--model.quantize 4"
             )
         if stored or module.quantize:
@@ -106,7 +106,7 @@ class StageLoader:
         if strategy.schedule not in _SCHEDULES or strategy.pipeline_size not in (None, strategy.world_size):
             raise InputError(f"--model.split: needs one pipeline, with one of the schedules {', '.join(_SCHEDULES)}")
         if strategy.balance != "parameters":
-            raise InputError("--model.split: cuts by memory and speed; leave out --trainer.strategy.balance")
+            raise InputError("--model.split: cuts by memory and speed; remove --trainer.strategy.balance")
         name = self._module.name
         sizes = hash(tuple(p.shape for p in self._module.parameters())) if not self._stages else 0
         ranks = gather(self._module.trainer, (name, os.path.isdir(name), sizes))

@@ -203,7 +203,7 @@ def test_the_run_continues_after_a_power_cut_has_damaged_its_newest_files(folder
         file = max(path for path in (folder / "objects" / kind).rglob("*") if path.is_file())
         file.write_bytes(file.read_bytes()[:10] + bytes(50))
     (folder / places.MACHINE).write_bytes(b"")
-    assert asyncio.run(repair.repair(folder)).startswith(f"passing over {len(kinds.split())} damaged file")
+    assert asyncio.run(repair.repair(folder)).startswith(f"ignoring {len(kinds.split())} damaged file")
     began, _ = fit(folder, STEPS + 16)
     assert began >= STEPS - 8
     assert read_model(str(folder))["step"] == STEPS + 16
