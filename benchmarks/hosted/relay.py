@@ -10,27 +10,44 @@ import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from benchmarks import tables
 
-SCRIPT = Path(__file__).with_name("scripts") / "with_fixed_ranks.py"
+SCRIPTS = Path(__file__).with_name("scripts")
 PAGE = tables.DOCS / "measurements" / "relay.md"
 
+Results = list[dict[str, Any]]
+"""The seconds of a step and the hash of the weights, by rank and strategy."""
 
-def train(machines: int, is_relayed: bool) -> list[dict[str, Any]]:
+
+def train(machines: int, network: Literal["open", "star", "relayed"]) -> Results:
     """Return the results of all ranks, at 20 Mbit/s and a round trip of 100 ms."""
+    command = [sys.executable, str(SCRIPTS / "with_fixed_ranks.py")]
+    if network == "star":
+        command = [sys.executable, str(SCRIPTS / "in_a_star.py"), *command]
     with tempfile.TemporaryDirectory() as folder:
         words = ["slow", "-n", str(machines), "--mbit", "20", "--ms", "50", "--disks", folder, "--timeout", "600"]
-        if is_relayed:
+        if network == "relayed":
             words += ["--hosted", "--nat", "--machines", str(machines)]
-        subprocess.run(
-            [sys.executable, "-m", "lightning_dopt_command", *words, "--", sys.executable, str(SCRIPT)], check=True
-        )
+        done = subprocess.run([sys.executable, "-m", "lightning_dopt_command", *words, "--", *command], check=False)
         files = sorted(Path(folder).glob("*/rank*.json"), key=lambda file: file.name)
+        if len(files) < machines:  # a rank that fails only while Python exits has measured everything
+            done.check_returncode()
         return [json.loads(file.read_text()) for file in files]
+
+
+def row(strategy: str, relayed: Results, baselines: dict[str, Results]) -> dict[str, Any]:
+    """Compare a strategy through the host with each baseline. The keys are the table's columns."""
+    seconds = relayed[0][strategy]["seconds"]
+    cells: dict[str, Any] = {"strategy": strategy, "through the host, ms": round(1000 * seconds)}
+    for network, ranks in baselines.items():
+        cells[f"{network}, ms"] = round(1000 * ranks[0][strategy]["seconds"])
+        cells[f"ratio to {network}"] = f"{seconds / ranks[0][strategy]['seconds']:.2f}"
+    weights = {tuple(rank[strategy]["weights"] for rank in ranks) for ranks in (relayed, *baselines.values())}
+    cells["equal weights on all ranks"] = "yes" if len(weights) == 1 else "no"
+    return cells
 
 
 def main() -> None:
@@ -38,20 +55,17 @@ def main() -> None:
     parser.add_argument("--machines", type=int, choices=(2, 3), default=2)
     machines = parser.parse_args().machines
     # Each has a network of its own, and mostly waits for it.
-    with ThreadPoolExecutor(2) as pool:
-        plain, relayed = pool.map(partial(train, machines), (False, True))
-    rows = []
-    for name in plain[0]:
-        before, after = (ranks[0][name]["seconds"] for ranks in (plain, relayed))
-        is_equal = all(
-            one[name]["weights"] == other[name]["weights"] for one, other in zip(plain, relayed, strict=True)
-        )
-        rows.append(
-            [name, round(1000 * before), round(1000 * after), f"{after / before:.2f}", "yes" if is_equal else "no"]
-        )
+    with ThreadPoolExecutor() as pool:
+        through_host = pool.submit(train, machines, "relayed")
+        runs = {"open network": pool.submit(train, machines, "open")}
+        if machines > 2:  # two machines are a star already
+            runs["star"] = pool.submit(train, machines, "star")
+    relayed = through_host.result()
+    baselines = {network: run.result() for network, run in runs.items()}
+    rows = [row(strategy, relayed, baselines) for strategy in relayed[0]]
     table = tables.Table(
-        columns=["strategy", "open network, ms", "through the host, ms", "ratio", "equal weights on all ranks"],
-        rows=rows,
+        columns=list(rows[0]),
+        rows=[list(cells.values()) for cells in rows],
         command=f"python -m benchmarks.hosted.relay --machines {machines}",
         hardware=f"{os.cpu_count()} CPU cores for all machines, load {os.getloadavg()[0]:.1f}",
         spread="one run, the median of 9 steps",
