@@ -64,9 +64,9 @@ def test_a_table_takes_a_multiple_of_the_mean_change_and_other_tensors_keep_thei
     def trained(outer, **options):
         return simulation(every(8, outer, **options), lr=lr, names="wxy").run(18 * 8)
 
-    ours = trained(BoundedNesterov(roles={"x": "table"}))
+    ours = trained(BoundedNesterov(roles={"x": "table"}, control_variates=False))
     torch.testing.assert_close(ours.stacked("x"), trained(dopt.outer.SGD(1.4), isotropic=False).stacked("x"))
-    without_tables = trained(BoundedNesterov())
+    without_tables = trained(BoundedNesterov(control_variates=False))
     for name in "wy":
         assert torch.equal(ours.stacked(name), without_tables.stacked(name))
 

@@ -44,6 +44,35 @@ def test_different_data_switch_them_on_and_lead_to_the_optimum_of_all():
     assert error(corrected.replicas[0]) < 0.5 * error(plain.replicas[0])
 
 
+@pytest.mark.parametrize("differ", [False, True])
+def test_a_small_classifier_gets_them_too_and_reaches_the_optimum_of_all(differ):
+    labels = torch.arange(256) % 4
+    features = torch.eye(64)[labels] + 0.3 * torch.randn(256, 64, generator=torch.Generator().manual_seed(0)) + 0.2
+    generator = torch.Generator().manual_seed(1)
+
+    def loss(weight, rows=slice(None)):
+        return torch.nn.functional.cross_entropy(features[rows] @ weight.T, labels[rows]) + 0.01 * weight.square().sum()
+
+    def train(rounds):
+        def backward(rank, replica, step):
+            rows = labels // 2 == rank if differ else torch.randint(256, (128,), generator=generator)
+            loss(replica["weight"], rows).backward()
+
+        run = dopt.Simulation(
+            rounds, 2, lambda _: {"weight": torch.zeros(4, 64)}, backward, lambda ps: torch.optim.SGD(ps, 0.3)
+        )
+        run.run(400).finish()
+        return run
+
+    run = train(dopt.plans.slow_link(8))
+    assert [engine.variates.is_on for engine in run.engines] == [differ] * 2
+    if differ:
+        best = loss(train(dopt.Plan([dopt.Sync(what="gradients")])).replicas[0]["weight"])
+        plain = train(dopt.plans.slow_link(8, outer=dopt.outer.BoundedNesterov(control_variates=False)))
+        assert loss(run.replicas[0]["weight"]) < 1.005 * best
+        assert loss(plain.replicas[0]["weight"]) > 1.05 * best
+
+
 def test_each_rank_warns_once_of_variates_that_run_away(monkeypatch):
     monkeypatch.setattr("lightning_dopt.engine.variates.replica.RATE", -0.1)
 

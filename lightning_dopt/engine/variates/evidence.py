@@ -16,7 +16,7 @@ from torch import Tensor
 from lightning_dopt.flat.slots import Field
 
 SAMPLE = 2048
-"""Elements of a message that are compared. A model with fewer gives too little evidence."""
+"""Elements of a message that are compared. A model with fewer needs more rounds for the same evidence."""
 LAG = 32
 """Steps between two departures that are compared. The inner momentum has forgotten the first by then."""
 THRESHOLD = 0.2

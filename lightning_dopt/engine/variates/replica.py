@@ -63,7 +63,11 @@ class ControlVariates:
         self.evidence = Evidence()
         self.values: dict[str, Tensor] = {}
         self._sender = sender
-        self._classifier = layers.classifier(list(self._watched), sender) if patterns is None else None
+        # One round of a small model says too little. Its evidence adds up over more rounds instead.
+        is_small = sum(p.numel() for p in self._watched.values()) < SAMPLE
+        self._classifier = None
+        if patterns is None and not is_small:
+            self._classifier = layers.classifier(list(self._watched), sender)
         self._rate = ONE_LAYER_RATE if sum(p.dim() > 1 for p in self.parameters.values()) == 1 else RATE
         weights = [name for name, p in self._watched.items() if p.dim() > 1]
         self._runaway = RunawayCheck(name for name in weights[:-1] if sender.role(name) != "head")
@@ -102,10 +106,7 @@ class ControlVariates:
             obstacle = "a model that trains no linear output layer, unless corrected=[...] names other weights"
         if obstacle and is_forced:
             raise RefusalError(f"BoundedNesterov(control_variates=True) does not work with {obstacle}; leave it out")
-        is_tiny = sum(p.numel() for p in variates._watched.values()) < SAMPLE
-        if obstacle or (is_tiny and not is_forced):
-            return None
-        return variates
+        return None if obstacle else variates
 
     @property
     def _nbytes(self) -> int:
