@@ -17,6 +17,9 @@ from tests.support.virtual_store import run_virtually
 pytestmark = pytest.mark.trainer
 pytest.importorskip("cryptography")
 
+BY_PROCESSOR = {"net.1.bias": 0.1, "net.2.running_mean": 0.03, "net.2.running_var": 1e-3}
+"""Wider tolerances. BatchNorm cancels the bias before it, so its gradient is rounding noise, which Adam turns into steps."""
+
 
 def tensors(states):
     return [{name: torch.tensor(values) for name, values in state.items()} for state in states]
@@ -25,7 +28,10 @@ def tensors(states):
 def test_a_sealed_run_with_the_default_plan_continues_to_the_weights_of_its_release(tmp_path):
     zipfile.ZipFile(sites.FILE).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())
-    torch.testing.assert_close(tensors(sites.fit(tmp_path, resume=True)), tensors(expected), rtol=0, atol=1e-5)
+    for found, stored in zip(tensors(sites.fit(tmp_path, resume=True)), tensors(expected), strict=True):
+        assert found.keys() == stored.keys()
+        for name in stored:
+            torch.testing.assert_close(found[name], stored[name], rtol=0, atol=BY_PROCESSOR.get(name, 1e-5))
 
 
 def test_its_export_is_the_model_of_its_newest_round(tmp_path, monkeypatch):
