@@ -8,7 +8,7 @@ from benchmarks.hosted.loss.runs import Machine
 from benchmarks.second_machine.jobs import JOBS
 from benchmarks.tables import Table, stored
 
-RATES = {"small_gpt": 1.5e-3}
+RATES = {"small_gpt": 1.5e-3, "ratings": 4e-2, "regression": 2e-2, "forecast": 2e-2}
 """The best learning rate of one machine, from ``benchmarks.second_machine``. All runs of a job take it."""
 SEEDS = 2
 
@@ -31,9 +31,9 @@ def table() -> Table:
 
     def cell(job: str, case: str) -> str:
         losses = [results[key(job, case, seed)]["loss"] for seed in range(SEEDS)]
-        return f"{mean(losses):.3f} ({', '.join(f'{loss:.3f}' for loss in losses)})"
+        return f"{mean(losses):.3f} ± {(max(losses) - min(losses)) / 2:.3f}"
 
     rows = [[case, *(cell(job, case) for job in RATES)] for case in CASES]
     columns = ["validation loss", *(JOBS[job].title for job in RATES)]
-    spread = f"the mean of {SEEDS} seeds, and each seed"
+    spread = f"the mean of {SEEDS} seeds, and half their difference"
     return Table(columns, rows, "python -m benchmarks.hosted.loss", "CPU, on a simulated clock", spread)
