@@ -1,6 +1,7 @@
 """``make headline``: run what ``make run`` runs, and put its sentence, table and plot into the README and the manual's front page.
 
 The result is stored in ``docs/_data/results/headline.json``. It holds times, so measure on a quiet machine.
+Even there they vary, and so does the loss of a hosted run. So the comparison is repeated, and the pages show the median.
 Further options go to the trainings, as those of ``python -m recipes.demo`` do.
 """
 
@@ -30,10 +31,13 @@ COLORS = {"plain": "#7a7a7a", "outer": "#c1442e", "hosted": "#1b6ca8"}
 Result = dict[str, Any]
 
 
-def measure(options: list[str]) -> Result:
+def measure(options: list[str], repeats: int) -> Result:
     """Run the demo, and return its results with their origin."""
     words = ["-m", "recipes.demo", *options]
-    subprocess.run([sys.executable, *words], check=True)
+    runs = []
+    for _ in range(repeats):
+        subprocess.run([sys.executable, *words], check=True)
+        runs.append(json.loads((demo.OUT / "results.json").read_text()))
     command = "make run"
     if options:
         command = shlex.join(["python", *words])
@@ -41,13 +45,41 @@ def measure(options: list[str]) -> Result:
         "command": command,
         "cores": len(os.sched_getaffinity(0)),
         "python": platform.python_version(),  # its standard library is the training text
-        "runs": json.loads((demo.OUT / "results.json").read_text()),
+        "runs": runs,
     }
+
+
+def lead(found: demo.Comparison) -> float:
+    """Return how many times sooner two machines reach their loss than the faster kind of one machine."""
+    return min(found.seconds_of(found.plain), found.seconds_of(found.outer)) / found.hosted.seconds
+
+
+def by_lead(result: Result) -> list[demo.Comparison]:
+    """Return the comparisons, from the smallest lead to the greatest."""
+    return sorted(map(demo.Comparison.parse, result["runs"]), key=lead)
+
+
+def median(result: Result) -> demo.Comparison:
+    """Return the comparison that the pages show."""
+    ordered = by_lead(result)
+    return ordered[(len(ordered) - 1) // 2]
+
+
+def spread(result: Result) -> str:
+    """Return a sentence on how much the comparisons differ."""
+    leads = [lead(each) for each in by_lead(result)]
+    if len(leads) == 1:
+        return "That is one run, and times vary."
+    shown = "worse" if len(leads) == 2 else "median"
+    return (
+        f"That is the {shown} of {len(leads)} runs, in which two machines were {leads[0]:.2f} to {leads[-1]:.2f} times "
+        "as fast as the faster baseline."
+    )
 
 
 def plot(result: Result) -> Figure:
     """Draw the final loss of each complete training against its measured time."""
-    found = demo.Comparison.parse(result["runs"])
+    found = median(result)
     figure = Figure(figsize=(8, 2.4), layout="constrained")
     axes = figure.add_subplot()
     for name, trainings in {"plain": found.plain, "outer": found.outer, "hosted": [found.hosted]}.items():
@@ -67,17 +99,18 @@ def filled(page: Path, result: Result) -> str:
     """Return the text of a page with the headline of this result."""
     image = os.path.relpath(PLOT, page.parent)
     measured = os.path.relpath(DOCS / "measurements" / "slow_links.md", page.parent)
-    found = demo.Comparison.parse(result["runs"])
+    found = median(result)
     head, *rows = ("| " + " | ".join(cells) + " |" for cells in found.rows())
     table = "\n".join([head, "|---|---|---|---|", *rows])
     block = f"""
 **{found.sentence()}**
+{spread(result)}
 
 {table}
 
 ![Final validation loss against training time, for one machine and for two hosted machines]({image})
 
-<small>One run of `{result["command"]}` on {result["cores"]} CPU cores, with the sources of Python {result["python"]} as text. \
+<small>Measured by `{result["command"]}` on {result["cores"]} CPU cores, with the sources of Python {result["python"]} as text. \
 {found.conditions().replace("slow_link", "`slow_link`")} \
 [Measurements]({measured}) has other models.</small>
 
@@ -88,9 +121,10 @@ def filled(page: Path, result: Result) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--redraw", action="store_true", help="use the stored result, and train nothing")
+    parser.add_argument("--repeats", type=int, default=3, help="the number of comparisons")
     given, options = parser.parse_known_args()
     if not given.redraw:
-        RESULT.write_text(json.dumps(measure(options)) + "\n")
+        RESULT.write_text(json.dumps(measure(options, given.repeats)) + "\n")
     result = json.loads(RESULT.read_text())
     plot(result).savefig(PLOT, dpi=130)
     for page in PAGES:

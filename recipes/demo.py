@@ -56,17 +56,26 @@ class Comparison:
         outer = [Training(**fields) for fields in stored["outer"]]
         return cls(Training(**stored["hosted"]), Training(**stored["ddp"]), plain, outer)
 
-    def time_of(self, trainings: list[Training]) -> str:
-        """Return the time that one machine needs for the target, or a bound if no two trainings enclose it."""
+    def seconds_of(self, trainings: list[Training]) -> float:
+        """Return the time that one machine needs for the target, or the nearest one if no two trainings enclose it."""
         target = self.hosted.loss
         if trainings[0].loss <= target:
-            return f"at most {trainings[0].seconds:.0f} s"
+            return trainings[0].seconds
         for short, long in pairwise(trainings):
             if long.loss <= target:
                 # The loss falls about linearly with the logarithm of the time.
                 share = (short.loss - target) / (short.loss - long.loss)
-                return f"{short.seconds * (long.seconds / short.seconds) ** share:.0f} s"
-        return f"more than {trainings[-1].seconds:.0f} s"
+                return short.seconds * (long.seconds / short.seconds) ** share
+        return trainings[-1].seconds
+
+    def time_of(self, trainings: list[Training]) -> str:
+        """Return that time in words, which say if it is only a bound."""
+        time = f"{self.seconds_of(trainings):.0f} s"
+        if trainings[0].loss <= self.hosted.loss:
+            return f"at most {time}"
+        if any(training.loss <= self.hosted.loss for training in trainings):
+            return time
+        return f"more than {time}"
 
     def rows(self) -> list[list[str]]:
         """Return the cells of the table, with its head."""

@@ -45,6 +45,6 @@ BENCHMARKS = {
     "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),
     "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),
     "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link", queue=1),
-    "headline": Benchmark("benchmarks.headline", queue=None),
+    "headline": Benchmark("benchmarks.headline --repeats 1", queue=None),
     "readme_job": Benchmark("benchmarks.hosted.finetune hosted one", queue=None),
 }

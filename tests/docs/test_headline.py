@@ -3,7 +3,7 @@
 import asyncio
 import json
 import math
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 
 import pytest
@@ -29,10 +29,13 @@ def test_table_sentence_and_plot_have_the_same_figures():
         plain=[Training(600, 64.0, 1.9), Training(900, 100.0, 1.7)],
         outer=[Training(450, 45.0, 1.85)],
     )
-    result = {"command": "make run", "cores": 2, "python": "3.11", "runs": json.loads(json.dumps(asdict(found)))}
+    lucky, unlucky = (replace(found, hosted=Training(300, seconds, 1.8)) for seconds in (15.0, 50.0))
+    runs = json.loads(json.dumps([asdict(each) for each in (lucky, unlucky, found)]))
+    result = {"command": "make run", "cores": 2, "python": "3.11", "runs": runs}
     for page in headline.PAGES:
         text = headline.filled(page, result)
         assert "in 30 s. For the same loss, one machine needs 80 s, or more than 45 s with our outer step" in text
+        assert "median of 3 runs, in which two machines were 0.90 to 3.00 times as fast" in text
         assert "| one machine | 1.80 | 80 s |" in text
         assert "| two machines with DDP | 1.90 | at least 400 s | 1,000 MB |" in text
     ends = [line.get_xydata()[-1].tolist() for line in headline.plot(result).axes[0].lines[:3]]
