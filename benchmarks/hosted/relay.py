@@ -31,10 +31,8 @@ def train(machines: int, network: Literal["open", "star", "relayed"]) -> Results
         words = ["slow", "-n", str(machines), "--mbit", "20", "--ms", "50", "--disks", folder, "--timeout", "600"]
         if network == "relayed":
             words += ["--hosted", "--nat", "--machines", str(machines)]
-        done = subprocess.run([sys.executable, "-m", "lightning_dopt_command", *words, "--", *command], check=False)
+        subprocess.run([sys.executable, "-m", "lightning_dopt_command", *words, "--", *command], check=True)
         files = sorted(Path(folder).glob("*/rank*.json"), key=lambda file: file.name)
-        if len(files) < machines:  # a rank that fails only while Python exits has measured everything
-            done.check_returncode()
         return [json.loads(file.read_text()) for file in files]
 
 

@@ -59,6 +59,8 @@ def main() -> None:
         seconds = statistics.median(after - before for before, after in pairwise(module.times))
         results[name] = {"seconds": seconds, "weights": hashlib.sha256(weights).hexdigest()}
     Path(f"rank{trainer.global_rank}.json").write_text(json.dumps(results))
+    # Otherwise a thread of gloo may free its last tensors while Python exits, which aborts the process.
+    torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
