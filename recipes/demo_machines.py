@@ -122,7 +122,7 @@ class Job:
                 output = self.home(machine) / "output.txt"
                 last_lines = output.read_text().splitlines()[-5:]
                 raise TrainingError(
-                    "\n".join([f"A training has failed with status {status}; see {output}", *last_lines])
+                    "\n".join([f"A training run failed with status {status}; see {output}", *last_lines])
                 )
         return None in statuses
 

@@ -221,7 +221,7 @@ async def confirm(entry: RunEntry) -> None:
     client = entry.client
     has_same_model = await client.read_as_stored(MODEL) == await entry.copy.read_as_stored(MODEL)
     if not has_same_model or await _claim_number(client, entry.options) != entry.number:
-        line = "the run was replaced or taken back, so this machine's work alone is not merged; start it again"
+        line = "the run was replaced or taken back, so this machine's offline steps are not merged; start it again"
         raise as_refusal(OSError(f"{client.store.url}: {line}"))
     entry.copy = None
 

@@ -170,7 +170,7 @@ class Standing:
         elif self.fitted:
             reason = "its steps or its link are too slow even for long rounds"
         else:
-            reason = "its uploads come too late; the run needs a longer grace or smaller messages"
+            reason = "its uploads arrive too late; the run needs a longer grace or smaller messages"
         self.warn(
             f"none of its last {self._misses_in_a_row} changes was counted, {self.dropped:.0f} samples are lost: {reason}"
         )

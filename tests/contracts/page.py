@@ -78,13 +78,16 @@ Your code may write trained weights between two optimizer steps, as for a rollba
 | corrections that remember weights, such as `scaffold`; outer steps or delays between neighbors | a warning |
 | all others | nothing is needed |
 
-Version counters show in-place operations, and addresses `p.data = x`. Neither shows `p.data[k] = x`, so each step also compares one
-row and one column of every tensor, which meet every written column and row, and all of tensors up to 1,024 elements.
-These changes count as training, so that an outer step multiplies them:
+An in-place operation is noticed by the tensor's version counter, and `p.data = x` by its new address. `p.data[k] = x` changes neither.
+So each step also compares one row and one column of every tensor, since any overwritten column or row crosses one of them.
+Tensors of up to 1,024 elements are compared as a whole.
 
-* constraints that follow each step, such as a clamp, up to ten times the size of a step;
-* through `.data`, or within 16 steps of another in-place operation: less than a row or a column, or less than twice a step;
-* writes in `on_before_optimizer_step`; and in the forward pass, with stages, shards, corrections or an optimizer of another package.
+The following changes are mistaken for training, so an outer step amplifies them:
+
+* A constraint that follows each step, such as a clamp, if it changes the weights by at most ten times the size of a step.
+* A write that covers less than a row or a column, or is less than twice the size of a step. This applies only if it goes through `.data`, or comes within 16 steps of another in-place operation.
+* A write in `on_before_optimizer_step`.
+* A write in the forward pass, if the run has pipeline stages, shards, corrections or an optimizer of another package.
 
 On a sharded weight, write `p[k] = x`: `p[k].zero_()` changes only a copy that torch has gathered, and is not noticed.
 
