@@ -182,6 +182,45 @@ def test_a_trainer_comes_near_ddp_on_hosted_machines_and_on_ranks(tmp_path):
         assert "have different data" in str(outcomes[0].said)
 
 
+class SmallClassifier(LightningModule):
+    """It has 256 weights. Each of two machines has two of its four classes."""
+
+    labels = torch.arange(256) % 4
+    features = torch.eye(64)[labels] + 0.3 * torch.randn(256, 64, generator=torch.Generator().manual_seed(0)) + 0.2
+
+    def __init__(self, number):
+        super().__init__()
+        self.number = number
+        self.weight = torch.nn.Parameter(torch.zeros(4, 64))
+
+    def loss(self, rows=slice(None)):
+        fit = torch.nn.functional.cross_entropy(self.features[rows] @ self.weight.T, self.labels[rows])
+        return fit + 0.01 * self.weight.square().sum()
+
+    def training_step(self, batch):
+        return self.loss(self.labels // 2 == self.number)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.3)
+
+
+@pytest.mark.trainer
+def test_a_small_model_ends_with_the_loss_of_ddp_on_hosted_machines_and_on_ranks(tmp_path):
+    def script(machine, **options):
+        module = SmallClassifier(machine.number)
+        data = torch.utils.data.DataLoader(torch.arange(1000.0) + 1000 * machine.number)
+        machine.trainer(max_steps=400, **options).fit(module, data)
+        return module.loss().item()
+
+    def ours(machine):
+        return script(machine, strategy=dopt.SlowLinkStrategy(8))
+
+    reference = ddp(script, tmp_path / "ddp")[0].result
+    for outcomes in (hosted(ours, tmp_path / "hosted"), ddp(ours, tmp_path / "ranks")):
+        assert outcomes[0].result == outcomes[1].result < 1.01 * reference
+        assert "have different data" in str(outcomes[0].said)
+
+
 @pytest.mark.trainer
 def test_the_devices_of_a_hosted_machine_stay_equal(tmp_path):
     class Checked(Regression):
