@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from importlib.util import find_spec
 
@@ -49,3 +50,19 @@ def test_runs_that_differ_are_noticed():
     for change in ({"weights": weights + 1e-3}, {"predictions": weights + 1e-3}, {"metrics": {"val_loss": 1.01}}):
         with pytest.raises(AssertionError):
             life.compare(replace(expected, **change), expected, life.EXACT)
+
+
+@pytest.mark.parametrize(
+    ("shifts", "agrees"),
+    [((1e-3, 0.0), True), ((1e-3, 1e-3, 1e-3), False), ((0.1, 0.0, 0.0), False)],
+    ids=["by chance", "with every seed", "by more than rounding explains"],
+)
+def test_only_a_slight_difference_gets_another_seed(shifts, agrees):
+    weights = torch.ones(4)
+    expected = life.Result(weights, 1.0, {}, weights)
+
+    def distance(seed):
+        return life.compare(replace(expected, weights=weights + shifts[life.SEEDS.index(seed)]), expected, life.EXACT)
+
+    with nullcontext() if agrees else pytest.raises(AssertionError, match="of their way apart"):
+        assert life.first_that_agrees(distance) == 0.0
