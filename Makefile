@@ -24,7 +24,7 @@ install_into = $(1)/bin/python $(INSTALL)
 endif
 
 packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
-quicker_starts = cp tests/support/rare_collections.pth "$(call packages,$(1))"
+quicker_starts = cp tests/support/quick_starts.pth tests/support/quick_starts.py "$(call packages,$(1))"
 
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
@@ -114,7 +114,7 @@ wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, ru
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
 	$(call share_torch,.venv-wheel)
-	.venv-wheel/bin/python $(INSTALL) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
+	$(call install_into,.venv-wheel) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
 		pytest pytest-timeout pytest-rerunfailures scikit-learn
 	$(call quicker_starts,.venv-wheel)
 	cp -r --parents tests README.md docs/tutorial.md pyproject.toml dist  # away from the sources, which would hide the wheel

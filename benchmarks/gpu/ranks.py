@@ -116,9 +116,9 @@ class Ranks:
             raise RankError(answer)
         return [pickle.loads(result) for result in answer]
 
-    def renew(self) -> None:
-        """Let the next job have new processes."""
-        self._pipe.send(None)
+    def renew(self, *modules: str) -> None:
+        """Let the next job have new processes, which have also imported these modules."""
+        self._pipe.send(list(modules))
 
     def close(self) -> None:
         """End all processes."""
@@ -126,23 +126,30 @@ class Ranks:
         self._server.join()
 
 
-def _serve(client: Connection, modules: Sequence[str]) -> None:
+def _import(modules: Sequence[str]) -> None:
     gc.disable()  # imports create millions of objects that all stay
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", MASTER_ADDR=_HOST)
-    torch.set_num_threads(1)
     for name in modules:
         importlib.import_module(name)
     gc.freeze()
     gc.enable()
+
+
+def _serve(client: Connection, modules: Sequence[str]) -> None:
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", MASTER_ADDR=_HOST)
+    torch.set_num_threads(1)
+    _import(modules)
     pool = _Pool()
     try:
         while True:
             request = client.recv()
-            answer = None if request is None else pool.run(*request)
-            if not isinstance(answer, list):
+            if isinstance(request, list):  # from `renew`
                 pool.close()
-            if answer is not None:
-                client.send((request[0], answer))
+                _import(request)
+                continue
+            answer = pool.run(*request)
+            if isinstance(answer, str):
+                pool.close()
+            client.send((request[0], answer))
     except (EOFError, ConnectionError):
         pool.close()
         os._exit(0)

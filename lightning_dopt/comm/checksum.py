@@ -112,6 +112,8 @@ def _sum(words: Tensor, device: torch.device) -> Tensor:
     """Return ``sum_i m_i f(w_i)``. ``m_i`` is an odd number for the position within a tile times one for the tile."""
     within = _multipliers(0, _TILE, device)
     tiles = _multipliers(1, _room(len(words)), device)
+    if len(words) <= _TILE:  # padding would take most of the time
+        return _mixed(words).mul_(within[: len(words)]).sum().mul_(tiles[0])
     sums = []
     for part in torch.split(words, _TILES * _TILE):
         filled = torch.nn.functional.pad(_mixed(part), (0, -part.numel() % _TILE))

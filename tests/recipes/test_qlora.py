@@ -65,12 +65,14 @@ def test_it_trains_resumes_and_exports_an_ordinary_adapter(kind, dtype, folder: 
     config = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype)
     load = transformers.AutoModelForCausalLM.from_pretrained
     quantized = load(name, quantization_config=config, device_map="cpu", torch_dtype=getattr(torch, dtype))
-    trained = logits(module.model).float()
+    untrained, trained = logits(quantized).float(), logits(module.model).float()
     torch.testing.assert_close(
         logits(peft.PeftModel.from_pretrained(quantized, tmp_path / "out")).float(), trained, atol=0.01, rtol=0
     )
-    on_plain = logits(peft.PeftModel.from_pretrained(load(name), tmp_path / "out"))
-    assert (on_plain - trained).norm() < (logits(load(name)) - trained).norm() / 2
+    # Quantizing moves the logits about as far as these three steps, so only the adapter's own effects are compared.
+    effect = trained - untrained
+    effect_on_plain = logits(peft.PeftModel.from_pretrained(load(name), tmp_path / "out")) - logits(load(name))
+    assert (effect_on_plain - effect).norm() < effect.norm() / 2
 
 
 @pytest.mark.trainer

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import shutil
-from contextlib import closing
+from functools import cache
 
 import pytest
 import torch
@@ -14,7 +15,7 @@ from tests.support.versions import needs_torch
 DEVICE = "far"
 MARKS = [
     pytest.mark.trainer,
-    pytest.mark.timeout(600),  # the first test of a file starts an interpreter, and may compile the device
+    pytest.mark.timeout(600),  # the first test starts an interpreter, and may compile the device
     needs_torch("2.14", "the pretended GPU"),
     pytest.mark.skipif(shutil.which("c++") is None, reason="the pretended GPU needs a C++ compiler"),
 ]
@@ -22,10 +23,20 @@ PRELOADED = ("tests.support.pretended_gpu", "tests.support.pretended_gpu.quick")
 """Imported once for all ranks."""
 
 
+@cache
+def _server():
+    """One for all files of this process, since a new interpreter imports for longer than most files test."""
+    ranks = Ranks(*PRELOADED)
+    atexit.register(ranks.close)
+    return ranks
+
+
 def device_ranks(*modules):
-    """The body of a fixture."""
-    with closing(Ranks(*PRELOADED, *modules)) as ranks:
-        yield ranks
+    """The body of a fixture. Each file gets new ranks."""
+    ranks = _server()
+    ranks.renew(*modules)
+    yield ranks
+    ranks.renew()
 
 
 def waits():

@@ -4,6 +4,7 @@ A script is a function of a :class:`Machine`, and may return anything that can b
 ``dopt host`` and ``dopt join``, and share a folder in place of the host's port.
 """
 
+import asyncio
 import logging
 import os
 import pickle
@@ -26,6 +27,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_dopt.sites import closing, heartbeats
 from lightning_dopt.sites.pace import Pace
+from lightning_dopt_command.store import stores
 from tests.support.ports import free_port
 
 TIMEOUT = 240
@@ -119,6 +121,7 @@ def hosted(script, folder, machines=2, slower=1, late=0, crash_at=None, check=Tr
         name = f"machine{machine.number}"
         os.environ.update(DOPT_STORE=str(store), DOPT_SITE=name, DOPT_DIR=str(own), DOPT_STARTED=started)
         is_last = machine.number == machines - 1
+        _use_folder_without_threads()
         _fix_speed(machine, 0.05 * (slower if is_last else 1))
         if not machine.number:
             return
@@ -140,6 +143,16 @@ def ddp(script, folder, machines=2, check=True):
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, NODE_RANK=str(machine.number), LOCAL_RANK="0")
 
     return _run(script, [Machine(number, folder, "ddp", machines) for number in range(machines)], prepare, check)
+
+
+def _use_folder_without_threads():
+    """Machines poll the folder, and handing a small request to a thread costs several times as much as the request."""
+
+    async def at_once(function, *args, **kwargs):
+        await asyncio.sleep(0)
+        return function(*args, **kwargs)
+
+    stores.asyncio = SimpleNamespace(**vars(asyncio) | {"to_thread": at_once})
 
 
 def _fix_speed(machine, seconds):

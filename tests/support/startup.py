@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import inspect
 import os
 import sys
 import tempfile
 import traceback
 import warnings
-from functools import cache
+from functools import cache, lru_cache
 from importlib import metadata
 from types import SimpleNamespace
 from typing import Any
@@ -20,17 +21,22 @@ import torch.distributed as dist
 from lightning.fabric.utilities import registry
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
+from lightning.pytorch.utilities import signature_utils
 from torch._subclasses import fake_tensor
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 from torch.optim import Optimizer
 
-from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy
+from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy, SlowLinkStrategy
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 LAZY = (
     "sklearn.datasets",
     "torch.distributed.algorithms.ddp_comm_hooks",
     "torch.distributed.checkpoint.state_dict",
+    "torch.distributed._tensor",
+    "torch.distributed.fsdp",
+    "torch.distributed.pipelining",
+    "torch.distributed.tensor.debug",
     "torch.utils.serialization",
 )
 """Modules that are imported on first use."""
@@ -41,6 +47,7 @@ def skip_idle_work() -> None:
     metadata.entry_points = registry.entry_points = cache(metadata.entry_points)  # searched by each Trainer
     _move_metrics_if_needed()
     _record_if_profiled()
+    _read_signatures_once()
     if torch.cuda.device_count() == 0:  # asks the driver, and so does each step of Adam
         torch.cuda.device_count = lambda: 0
         Optimizer._accelerator_graph_capture_health_check = lambda self: None
@@ -71,6 +78,16 @@ def _record_if_profiled() -> None:
     label.__exit__ = lambda self, *error: leave(self, *error) if self.record is not None else None
 
 
+def _read_signatures_once() -> None:
+    """Lightning reads the signature of a step for each batch, and for each call of ``self.log``."""
+    of_function = lru_cache(256)(inspect.getfullargspec)
+
+    def getfullargspec(hook: Any) -> inspect.FullArgSpec:
+        return of_function(hook.__func__) if inspect.ismethod(hook) else inspect.getfullargspec(hook)
+
+    signature_utils.inspect = SimpleNamespace(getfullargspec=getfullargspec)
+
+
 def warm_up() -> None:
     """Import and run once what forked ranks would otherwise each do for the first time.
 
@@ -92,7 +109,7 @@ def _fit_once() -> None:
     hook = mock.patch.object(sys, "excepthook", sys.excepthook)  # a process group puts the rank before errors
     with hook, mock.patch.dict(os.environ), warnings.catch_warnings(), tempfile.TemporaryDirectory() as folder:
         warnings.simplefilter("ignore")
-        for strategy in (DiLoCoStrategy(3), CompressedDDPStrategy()):
+        for strategy in (DiLoCoStrategy(3), SlowLinkStrategy(2), CompressedDDPStrategy()):
             saved = ModelCheckpoint(folder)
             trainer(strategy, 1, max_epochs=2, callbacks=[saved]).fit(Regressor(), regression(), regression())
             torch.load(saved.best_model_path, weights_only=True)

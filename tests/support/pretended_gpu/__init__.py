@@ -31,7 +31,8 @@ from tests.support.pretended_gpu import nccl
 def build():
     """Compile the device unless the user's cache has it. Returns the path of the library."""
     source, root = Path(__file__).with_name("device.cpp"), Path(torch.__file__).parent
-    stamp = hashlib.sha256(source.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
+    options = ["-std=c++20", "-O1", "-w", "-fPIC", "-shared"]
+    stamp = hashlib.sha256(source.read_bytes() + f"{options} {torch.__version__}".encode()).hexdigest()[:16]
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "lightning_dopt")
     library = folder / f"pretended-gpu-{stamp}.so"
     folder.mkdir(parents=True, exist_ok=True)
@@ -39,8 +40,8 @@ def build():
         fcntl.flock(lock, fcntl.LOCK_EX)  # parallel test workers compile it once
         if not library.exists():
             part = f"{library}.{os.getpid()}"
-            options = ["-std=c++20", "-O0", "-w", "-fPIC", "-shared", f"-I{root}/include", str(source), "-o", part]
-            subprocess.run(["c++", *options, f"-L{root}/lib", "-lc10", "-ltorch_cpu"], check=True)
+            libraries = [f"-L{root}/lib", "-lc10", "-ltorch_cpu"]
+            subprocess.run(["c++", *options, f"-I{root}/include", str(source), "-o", part, *libraries], check=True)
             os.replace(part, library)
     return str(library)
 

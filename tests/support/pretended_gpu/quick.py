@@ -9,5 +9,5 @@ from tests.support.full import FULL
 
 if not FULL:
     startup.skip_idle_work()
-for name in ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.pipelining", *startup.LAZY[1:]):
+for name in ("torch._dynamo", *startup.LAZY[1:]):
     importlib.import_module(name)
