@@ -90,7 +90,8 @@ def _write_llama(folder: Path, experts: int = 0) -> None:
     library.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="end").save_pretrained(folder / "model")
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(0)
+        # It follows the run's seed. With 1 the router would have a tie between two experts, which a last bit decides.
+        torch.default_generator.manual_seed(torch.initial_seed() + 1)
         config = library.LlamaConfig(
             vocab_size=len(words), max_position_embeddings=8, tie_word_embeddings=True, **sizes
         )
