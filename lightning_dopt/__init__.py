@@ -84,6 +84,7 @@ from lightning_dopt_command.version import __version__ as __version__
 # isort: split
 from lightning_dopt.comm import interface as _interface
 from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
+from lightning_dopt.processes import launched as _launched
 from lightning_dopt.processes.rendezvous import checked_start
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
@@ -116,7 +117,15 @@ from lightning_dopt.strategies import (
     register,
 )
 
+
+def _add_hosted_callbacks(trainer: object) -> None:
+    from lightning_dopt.callbacks import hosted_ranks  # scripts that use no callback of ours start without them
+
+    hosted_ranks.add_callbacks(trainer)
+
+
 register()
+_launched.FIT_HOOKS.append(_add_hosted_callbacks)
 _emulated.forget_interface()
 _interface.choose_from_environment()
 _earlier.apply()

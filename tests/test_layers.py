@@ -55,9 +55,17 @@ def trees() -> dict[Parts, ast.Module]:
     }
 
 
+def is_import_module(function: ast.expr) -> bool:
+    return "import_module" in (getattr(function, "id", None), getattr(function, "attr", None))
+
+
 def imported(here: Parts) -> Iterator[Parts]:
-    """The paths within the package that a file imports, also where only a type checker would."""
+    """The paths within the package that a file imports, also by ``import_module`` or where only a type checker would."""
     for node in ast.walk(trees()[here]):
+        if isinstance(node, ast.Call) and node.args and is_import_module(node.func):
+            top, *parts = str(getattr(node.args[0], "value", "")).split(".")
+            if top == "lightning_dopt":
+                yield tuple(parts)
         if isinstance(node, ast.ImportFrom):
             named = node.module.split(".") if node.module else []
             top, *parts = ["lightning_dopt", *here[: -node.level], *named] if node.level else named

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
-from importlib import import_module
 from typing import Any
 
 import torch.distributed as dist
@@ -15,6 +15,9 @@ from lightning_dopt.errors import Refusal, RefusalError
 from lightning_dopt.lightning import SIGTERMException, _private, fabric
 from lightning_dopt_command.relay import client
 from lightning_dopt_command.store.progress import Stage
+
+FIT_HOOKS: list[Callable[[Any], None]] = []
+"""Each gets the Trainer. The package adds the callbacks for restarts and readings here, since they build on the strategies."""
 
 
 class HostedEnvironment(fabric.plugins.environments.LightningEnvironment):
@@ -63,9 +66,10 @@ def connect(strategy: Any, timeout: timedelta) -> None:
     relayed.connect(name, machine, strategy.local_rank, strategy.num_processes, strategy.root_device, timeout)
 
 
-def add_callbacks(trainer: Any) -> None:
-    """Give a fit its restarts and readings. Callbacks build on the strategies, so they are imported only now."""
-    import_module("lightning_dopt.callbacks.hosted_ranks").add_callbacks(trainer)
+def prepare_fit(trainer: Any) -> None:
+    """Call the :data:`FIT_HOOKS` for a fit that begins."""
+    for hook in FIT_HOOKS:
+        hook(trainer)
 
 
 def why_no_place() -> str:

@@ -165,7 +165,7 @@ class BaseStrategy(RankFiles):
         if launched.has_place(self):
             launched.connect(self, self.timeout)
             if is_fit:
-                launched.add_callbacks(self._trainer)
+                launched.prepare_fit(self._trainer)
         elif relayed.is_active():
             raise RefusalError(f"{name}: cannot follow a strategy with fixed ranks in the same hosted run")
         elif is_fit and not self._joins_hosted_runs:
