@@ -12,7 +12,7 @@ import pytest
 
 COSTS = Path(__file__).parents[1] / "costs.json"
 """Seconds of the cases that take :data:`CHEAP` or more. ``make costs`` writes it."""
-CHEAP = 0.2
+CHEAP = 0.1
 UNMEASURED = 2.0
 """The seconds that are assumed for a new case that starts ranks."""
 PARTS = ("quick", "rest")
@@ -20,8 +20,7 @@ PARTS = ("quick", "rest")
 ESSENTIAL = (
     r"releases/test_(releases|sites)\.py::",
     r"contracts/test_strategies\.py::test_it_works_as_with_ddp_or_is_refused\[exact_resume-",
-    r"engine/test_link_fitter\.py::",
-    r"strategies/test_slow_link\.py::",
+    r"strategies/test_slow_link\.py::test_(in_a_trainer_next_to_ddp|a_trainer_says_what_it_takes)",
     r"recipes/test_finetune_llm\.py::test_sigterm_saves_and_the_same_run_continues_bit_for_bit\[slow_link",
     r"recipes/test_hosted_recipes\.py::test_two_machines_end_with_one_model\[chats",
 )
