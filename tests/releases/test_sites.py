@@ -9,12 +9,16 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt.sites.model import read_model
-from tests.releases import hosted, sites
+from lightning_dopt_command.overview.commands import command
+from tests.releases import hosted, scripts, sites
+from tests.support import hosted_scripts
+from tests.support.relayed_ranks import machines as machines
+from tests.support.relayed_ranks import results_of
 from tests.support.virtual_host import small
 from tests.support.virtual_sites import Run
 from tests.support.virtual_store import run_virtually
 
-pytestmark = pytest.mark.trainer
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 pytest.importorskip("cryptography")
 
 BY_PROCESSOR = {"net.1.bias": 0.1, "net.2.running_mean": 0.03, "net.2.running_var": 1e-3}
@@ -55,3 +59,27 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
     site = run_virtually(run.site(0))
     assert site.skipped >= expected["step"]
     assert site.head.reached == run.steps
+
+
+def test_a_hosted_script_of_format_3_is_exported_and_resumes_from_its_machines_checkpoints(tmp_path):
+    zipfile.ZipFile(scripts.SLOW_LINK).extractall(tmp_path)
+    expected, model = json.loads((tmp_path / "model.json").read_text()), read_model(str(tmp_path / "objects"))
+    assert model["step"] == expected["step"]
+    torch.testing.assert_close([model["state_dict"]], tensors([expected["weights"]]), check_dtype=False)
+
+    host, other = hosted_scripts.hosted(scripts.script, tmp_path, slower=2)
+    for outcome in (host, other):
+        assert "Restored all states" in outcome.said
+        assert outcome.batches[0].step >= expected["step"]
+        assert outcome.result[1] == scripts.EPOCHS
+    torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
+
+
+def test_stopped_fixed_ranks_of_format_3_continue_to_the_weights_of_their_release(machines, tmp_path):
+    zipfile.ZipFile(scripts.FIXED_RANKS).extractall(tmp_path)
+    assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
+    command("stop", [str(tmp_path / "a" / "dopt_run"), "--undo"])
+    results_of([machines.host(2, scripts.JOB), machines.join("b", scripts.JOB)])
+    assert len((tmp_path / "b" / "steps").read_text().splitlines()) == scripts.JOB["steps"]
+    expected = json.loads((tmp_path / "weights.json").read_text())
+    torch.testing.assert_close(tensors([scripts.exported(tmp_path / "b")]), tensors([expected]), rtol=0, atol=1e-5)

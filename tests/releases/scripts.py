@@ -1,0 +1,112 @@
+"""Hosted runs in format 3, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
+
+The two machines of ``slow_link`` have different data, and the second is slower.
+"""
+
+import json
+import sys
+import tempfile
+import zipfile
+from functools import partial
+from pathlib import Path
+
+import torch
+from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_dopt.export import export_checkpoint
+from lightning_dopt.sites.model import read_model
+from lightning_dopt_command.overview.commands import command
+from tests.support.hosted_scripts import hosted
+from tests.support.relayed_ranks import Machines, results_of
+
+SLOW_LINK = Path(__file__).with_name("frozen") / "sites" / "format3.zip"
+FIXED_RANKS = SLOW_LINK.with_name("format3_fixed_ranks.zip")
+EPOCHS, INTERRUPTED_AT = 6, 50
+JOB = {"strategies": ["gossip"], "steps": 14}
+
+
+class Regression(LightningModule):
+    def __init__(self, lr=0.01, note="frozen"):
+        super().__init__()
+        self.save_hyperparameters()
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1))
+
+    def training_step(self, batch):
+        return nn.functional.mse_loss(self.net(batch[0]), batch[1])
+
+    def validation_step(self, batch):
+        self.log("val_loss", self.training_step(batch), sync_dist=True)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), self.hparams.lr)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+
+class Interrupt(Callback):
+    def __init__(self, step):
+        self.step = step
+
+    def on_train_batch_start(self, trainer, *_):
+        if self.step is not None and trainer.global_step >= self.step:
+            raise RuntimeError("interrupted")
+
+
+def loader(seed, samples):
+    inputs = torch.randn(samples, 4, generator=torch.Generator().manual_seed(seed))
+    return DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True).tanh()), 8, shuffle=seed < 2)
+
+
+def script(machine, interrupted_at=None):
+    sys.argv = ["train.py"]  # a restart checkpoint belongs to its command line
+    torch.manual_seed(0)
+    module = Regression()
+    callbacks = [Interrupt(interrupted_at), ModelCheckpoint("best", monitor="val_loss")]
+    trainer = machine.trainer(callbacks, max_epochs=EPOCHS)
+    trainer.fit(module, loader(machine.number, 80), loader(2, 16))
+    return module.state_dict(), trainer.current_epoch
+
+
+def exported(folder):
+    export_checkpoint(folder / "dopt_run", folder / "model")
+    return {name: values.tolist() for name, values in load_file(folder / "model" / "model.safetensors").items()}
+
+
+def contents(folder, *patterns):
+    files = [file for pattern in patterns for file in sorted(folder.glob(pattern)) if file.is_file()]
+    return {str(file.relative_to(folder)): file.read_bytes() for file in files}
+
+
+def slow_link_files(folder):
+    hosted(partial(script, interrupted_at=INTERRUPTED_AT), folder, slower=2, check=False)
+    model = read_model(str(folder / "objects"))
+    weights = {name: values.tolist() for name, values in model["state_dict"].items()}
+    expected = json.dumps({"step": model["step"], "weights": weights})
+    return contents(folder, "objects/**/*", "machine*/**/*") | {"model.json": expected}
+
+
+def fixed_ranks_files(folder):
+    machines = Machines(folder)
+    started = [machines.host(2, JOB | {"faults": {"gossip 3": "wait"}}), machines.join("b", JOB)]
+    started[0].says("fault: wait")
+    command("stop", [str(folder / "a" / "dopt_run")])
+    results_of(started)
+    files = contents(folder, "*/dopt_run/**/*", "*/steps")
+    command("stop", [str(folder / "a" / "dopt_run"), "--undo"])
+    results_of([machines.host(2, JOB), machines.join("b", JOB)])
+    return files | {"weights.json": json.dumps(exported(folder / "a"))}
+
+
+def main():
+    """Write the frozen runs that do not exist yet, with the installed package."""
+    for file, make in {SLOW_LINK: slow_link_files, FIXED_RANKS: fixed_ranks_files}.items():
+        if file.exists():
+            continue
+        with tempfile.TemporaryDirectory() as folder:
+            files = make(Path(folder))
+        with zipfile.ZipFile(file, "x", zipfile.ZIP_DEFLATED) as archive:
+            for path, content in files.items():
+                archive.writestr(path, content)
