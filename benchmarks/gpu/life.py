@@ -10,8 +10,9 @@ import math
 import os
 import re
 import signal
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,16 +37,20 @@ SAVED = 4
 """Where ranks stop each on its own: the step of the checkpoint that they resume from. The signal comes after the next one."""
 EXACT, ROUNDED, ALIKE = 1e-4, 0.05, 0.9
 """Largest distances between two runs, as shares of the way that training took: with the same kernels and random numbers; with
-other kernels; with other random numbers or another timing."""
+other kernels; with other random numbers."""
 SEEDS = (1, 2, 3)
 """Even with the same kernels, a device takes some sums in another order than the CPU, and a last bit can change the code of a
-lossy codec. That is chance, so a row that only agrees within :data:`ROUNDED` gets the next seed. A fault shows with all."""
+lossy codec. That is chance, so a row that only agrees within :data:`ROUNDED` gets the next seed, with a warning."""
 _CLOCKS = re.compile(r"_s$|seconds|stall|health/|idle|overhead|total_bytes")
 """Metrics that depend on the clock or on the backend."""
 
 
 class SlightDifferenceError(AssertionError):
     """The weights of two runs differ by more than their limit, but by no more than :data:`ROUNDED`."""
+
+
+class RetryWarning(UserWarning):
+    """A row is run again with another seed."""
 
 
 @dataclass
@@ -228,8 +233,7 @@ def check(ranks: Ranks, name: str, accelerator: str, real: bool = False, shares:
         limits["cpu"] = (ALIKE if row.seeded else ROUNDED) if real else EXACT
     if row.dropout or real:
         limits[accelerator] = EXACT
-    if row.timed:
-        limits = dict.fromkeys(limits, ALIKE)
+    limits = {reference: max(limit, row.by_timing) for reference, limit in limits.items()}
 
     def distance(seed: int) -> float:
         found = ranks.run(live, row.ranks, accelerator, name, True, seed, shares=shares)
@@ -247,6 +251,8 @@ def check(ranks: Ranks, name: str, accelerator: str, real: bool = False, shares:
 def first_that_agrees(distance: Callable[[int], float]) -> float:
     """Return the distance with the first of :data:`SEEDS` with which the runs do not differ slightly."""
     for seed in SEEDS[:-1]:
-        with suppress(SlightDifferenceError):
+        try:
             return distance(seed)
+        except SlightDifferenceError as error:
+            warnings.warn(f"with seed {seed} {error}; trying the next seed", RetryWarning, stacklevel=2)
     return distance(SEEDS[-1])

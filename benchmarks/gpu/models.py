@@ -23,9 +23,9 @@ def adamw(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(parameters, lr=0.01, eps=1e-4, foreach=False)
 
 
-def sgd(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+def sgd(parameters: list[nn.Parameter], lr: float = 0.05) -> torch.optim.Optimizer:
     """SGD without momentum."""
-    return torch.optim.SGD(parameters, lr=0.05, weight_decay=0.01, foreach=False)
+    return torch.optim.SGD(parameters, lr=lr, weight_decay=0.01, foreach=False)
 
 
 class Classifier(L.LightningModule):

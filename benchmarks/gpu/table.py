@@ -38,7 +38,7 @@ class Row:
         steps: Optimizer steps, in two epochs.
         dropout: Whether the module draws from the device's global generator, so that only the device can repeat the run.
         seeded: Whether codecs or noise draw from a seeded generator of the device. A real GPU gives other numbers than the CPU.
-        timed: Whether the result depends on the speed of the ranks.
+        by_timing: How far the speed of the ranks can move the result, as a share of the way that training took.
         alone: Whether ranks stop each on its own after SIGTERM, so that the run resumes from the checkpoint before.
         ignored: Beginnings of the names of metrics that are not compared.
         restarts: Whether the run to compare with is stopped and resumed, too: on the CPU already, that changes the result.
@@ -54,7 +54,7 @@ class Row:
     steps: int = 10
     dropout: bool = False
     seeded: bool = False
-    timed: bool = False
+    by_timing: float = 0.0
     alone: bool = False
     ignored: tuple[str, ...] = ()
     restarts: bool = False
@@ -71,7 +71,11 @@ def _pipeline(options: Mapping[str, Any], **more: Any) -> Row:
 
 _plain = partial(Classifier, norm=False)
 _sgd = partial(Classifier, sgd, norm=False)
+_small_steps = partial(Classifier, partial(sgd, lr=0.002), norm=False)
+"""Its gradients hardly change on the way, so the order in which ranks exchange hardly changes the mean of their weights."""
 _ROUNDS = {"sync_every": 2}
+_VIRTUAL_CLOCK = {"link": dopt.Link(100.0, 10.0), "link_step_seconds": 0.01}
+"""For strategies that choose by the times that they see."""
 _SITE = {"plan": plans.diloco(2, outer_momentum=0.5, codec=dopt.ErrorFeedback(dopt.Int8())), "name": "a"}
 _GLOO = {"process_group_backend": "gloo"}
 _NODES = {"node_size": 2}
@@ -81,7 +85,7 @@ _LINK = Clapping("FU", 0.5, dopt.Int8())
 STRATEGIES: dict[str, Row] = {
     "local_sgd": Row("local_sgd", _ROUNDS),
     "diloco": Row("diloco", _ROUNDS | {"codec": dopt.ErrorFeedback(dopt.Int8())}),
-    "slow_link": Row("slow_link", _ROUNDS, seeded=True),
+    "slow_link": Row("slow_link", _ROUNDS | {"codec": dopt.Identity()}, seeded=True),
     "gossip": Row("gossip"),
     "weighted_gossip": Row("weighted_gossip"),
     "compressed_ddp": Row("compressed_ddp"),
@@ -91,11 +95,11 @@ STRATEGIES: dict[str, Row] = {
     "demo": Row("demo", {"k": 4, "chunk": 16}),
     "one_bit_adam": Row("one_bit_adam", {"dense_steps": 2}),
     "dion": Row("dion", {"rank": 2}),
-    "planned": Row("planned", {"link": dopt.Link(100.0, 10.0)}, timed=True),
-    "async_gossip": Row("async_gossip", timed=True, alone=True),
-    "a2cid2": Row("a2cid2", timed=True, alone=True),
-    "dadao": Row("dadao", module=_sgd, timed=True, alone=True),
-    "async_local": Row("async_local", {"local_steps": 2}, ranks=3, timed=True, alone=True),
+    "planned": Row("planned", _VIRTUAL_CLOCK | {"step_seconds": 0.01}),
+    "async_gossip": Row("async_gossip", module=_small_steps, by_timing=0.01, alone=True),
+    "a2cid2": Row("a2cid2", module=_small_steps, by_timing=0.01, alone=True),
+    "dadao": Row("dadao", module=_small_steps, by_timing=0.5, alone=True),
+    "async_local": Row("async_local", {"local_steps": 2}, module=_small_steps, ranks=3, by_timing=0.5, alone=True),
     "dsoba": Row("dsoba", module=TwoLevels),
     "sparkle": Row("sparkle", module=TwoLevels, alone=True),
     "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
@@ -148,7 +152,7 @@ CALLBACKS: dict[str, Row] = {
 OPTIONS: dict[str, Row] = {
     "one rank": Row("diloco", _ROUNDS, ranks=1),
     "streaming DiLoCo": _plan(plans.streaming_diloco(4, 2, 1), steps=12, seeded=True),
-    "slow_link without options": Row("slow_link", seeded=True, timed=True, ignored=("comm/",)),
+    "slow_link with fitted rounds": Row("slow_link", _VIRTUAL_CLOCK, seeded=True),
     "eager DiLoCo": _plan(plans.eager_diloco(2)),
     "CO2": _plan(plans.co2(2)),
     "anchors on the host": Row("diloco", _ROUNDS | {"offload": True}),

@@ -20,6 +20,7 @@ def device():
     yield from device_ranks("benchmarks.gpu.life", *filter(find_spec, ("timm", "transformers", "peft", "torchft")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS) for name in table.TABLE])
 def test_row(device, name):
     if name == "elastic_diloco":
@@ -53,11 +54,11 @@ def test_runs_that_differ_are_noticed():
 
 
 @pytest.mark.parametrize(
-    ("shifts", "agrees"),
-    [((1e-3, 0.0), True), ((1e-3, 1e-3, 1e-3), False), ((0.1, 0.0, 0.0), False)],
+    ("shifts", "agrees", "retries"),
+    [((1e-3, 0.0), True, 1), ((1e-3, 1e-3, 1e-3), False, 2), ((0.1, 0.0, 0.0), False, 0)],
     ids=["by chance", "with every seed", "by more than rounding explains"],
 )
-def test_only_a_slight_difference_gets_another_seed(shifts, agrees):
+def test_only_a_slight_difference_gets_another_seed_and_each_is_reported(shifts, agrees, retries, recwarn):
     weights = torch.ones(4)
     expected = life.Result(weights, 1.0, {}, weights)
 
@@ -66,3 +67,4 @@ def test_only_a_slight_difference_gets_another_seed(shifts, agrees):
 
     with nullcontext() if agrees else pytest.raises(AssertionError, match="of their way apart"):
         assert life.first_that_agrees(distance) == 0.0
+    assert [each.category for each in recwarn] == [life.RetryWarning] * retries
