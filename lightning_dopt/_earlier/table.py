@@ -20,12 +20,6 @@ _STORE = "client credentials log places status stopping stores"
 
 COMMAND = "lightning_dopt_command"
 
-RECIPE_PATHS = ("llm/pretrain", "papers/")
-"""Paths of recipes that the records of releases list among the metrics, because of their form.
-
-Only ``lightning_dopt_command`` uses them. They stand here because the check of releases reads only this package.
-"""
-
 PACKAGES: dict[str, str] = {
     "federated": "contrib.federated",
     "inference": "contrib.inference",

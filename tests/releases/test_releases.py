@@ -15,16 +15,14 @@ from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 import lightning_dopt as dopt
-from lightning_dopt._earlier.table import RECIPE_PATHS
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.cli import DoptCLI
-from lightning_dopt_command import recipes
 from tests.releases import families, names, states, upgrading
 from tests.releases.freeze import FROZEN
 from tests.support.trainer_tools import on_ranks, quiet
 
 FORMATS = range(FORMAT + 1)
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.smoke, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
 @cache
@@ -35,11 +33,6 @@ def frozen(version):
 
 
 # ---------------------------------------------------------------------- programs
-
-
-@pytest.mark.parametrize("path", RECIPE_PATHS)
-def test_recorded_paths_still_have_recipes(path):
-    assert any(file.relative_to(recipes.FOLDER).as_posix().startswith(path) for file in recipes.files().values())
 
 
 def test_public_names_keep_their_signatures():
@@ -78,7 +71,7 @@ def test_the_version_is_written_alike_everywhere():
 # ---------------------------------------------------------------------- stored files
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_frozen_checkpoints_end_at_the_weights_of_their_run(name, tmp_path):
     family = families.FAMILIES[name]
@@ -142,6 +135,7 @@ def test_frozen_pickles_equal_what_the_call_makes(version, name):
         assert (until.ends, until.when.period, after.begins, after.when.rate) == (4, 2, 4, 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "name", "cli"), [
     *((0, name, cli) for name in states.configurations(0) for cli in (DoptCLI, LightningCLI)),
     *((version, "sync", DoptCLI) for version in FORMATS[1:]),

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import fields as dataclass_fields
 from dataclasses import replace
 from statistics import median
-from typing import Any
+from typing import Any, Literal
 
 from torch.optim import Optimizer
 from typing_extensions import override
@@ -58,7 +58,8 @@ class PlannedStrategy(ReplicaStrategy):
         step_seconds: Seconds of an optimizer step without communication; ``None`` measures them.
         link: Speed of the links; ``None`` measures it. See also :class:`ReplicaStrategy`.
         pretrained: Whether the run fine-tunes trained weights; ``None`` guesses it from the scales of normalization layers.
-        **options: Those of :class:`ReplicaStrategy`, except ``plan``. The default of ``evaluate`` is ``"auto"`` here.
+        evaluate: The model that is validated. The default is that of :class:`SlowLinkStrategy`, which may be chosen.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     Raises:
         ValueError: an option out of range; when ``fit`` starts, manual optimization or an unknown number of steps.
@@ -75,6 +76,7 @@ class PlannedStrategy(ReplicaStrategy):
         link: Link | None = None,
         *,
         pretrained: bool | None = None,
+        evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
         **options: Any,
     ) -> None:
         check_preferences("PlannedStrategy", prefer, max_loss)
@@ -84,7 +86,6 @@ class PlannedStrategy(ReplicaStrategy):
             check_float("PlannedStrategy", "step_seconds", step_seconds, 0.0, open_low=True)
         self.step_seconds = step_seconds
         self.pretrained = None if pretrained is None else check_flag("PlannedStrategy", "pretrained", pretrained)
-        evaluate = options.pop("evaluate", "auto")  # as SlowLinkStrategy, which the planner may choose
         super().__init__(plan=plan_of("ddp", {}), link=link, evaluate=evaluate, **options)
         self.choice: Choice | None = None
         """The measurements and the choice; ``None`` before the first step, and in a resumed run."""
