@@ -1,4 +1,4 @@
-# Everything a newcomer needs is `make run` and `make test`. Each installs into .venv first; a second call starts at once.
+# Everything a newcomer needs is `make run` and `make test`. Each target installs what it needs into .venv first.
 # pyenv builds Python without optimizations, which slows down the tests. So the system's Python takes its place if that has the
 # same version, venv and headers. `make PYTHON=...` chooses.
 version = $(shell $(1) -c "import ensurepip, sys; print(*sys.version_info[:2], sep='.')" 2>/dev/null)
@@ -7,7 +7,6 @@ SYSTEM = $(and $(wildcard /usr/bin/python3-config),$(filter $(call version,pytho
 PYTHON ?= $(if $(and $(PYENV),$(SYSTEM)),/usr/bin/python3,python3)
 VENV := .venv
 BIN := $(VENV)/bin
-STAMP := $(VENV)/.installed
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Many containers set this. Each process of the tests would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -16,110 +15,129 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := -m pip install -q --no-compile
 PYTEST := -m pytest -raR
 
-# INSTALLER=uv fills the two large environments several times faster. It is not the default, since it ignores pip's settings.
+# INSTALLER=uv fills the large environments several times faster. It is not the default, since it ignores pip's settings.
 ifeq ($(INSTALLER),uv)
 install_into = $(1)/bin/python $(INSTALL) -c constraints.txt uv && $(1)/bin/python -m uv pip install -q
 else
-install_into = $(1)/bin/python $(INSTALL)
+install_into = $(1)/bin/python $(INSTALL) -c constraints.txt --upgrade pip && $(1)/bin/python $(INSTALL)
 endif
 
 packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
-quicker_starts = cp tests/support/quick_starts.pth tests/support/quick_starts.py "$(call packages,$(1))"
 
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install run test test-rest test-all costs pretrained check unpatched lint bench gpu docs wheel oldest oldest-env oldest-slice oldest-qlora newest headline tables projects peers peers-env chaos clean
+.PHONY: install constraints run test test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
+	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects peers peers-env chaos clean
 
-install: $(STAMP)
+# A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
+NEEDS := $(VENV)/.has-
+RECIPES := recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,quantize,trl
+needs_run := -e '.[report]'
+needs_recipes := -e '.[$(RECIPES)]'
+needs_test := -e '.[$(RECIPES),test]'
+needs_lint := -e '.[$(RECIPES),test,lint]'
+needs_docs := -e '.[docs]'
+needs_all := -e '.[$(RECIPES),test,lint,docs]' --group slow-tests
 
-$(STAMP): pyproject.toml constraints.txt
+$(NEEDS)%: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(call install_into,$(VENV)) -c constraints.txt torch torchvision
-	$(call install_into,$(VENV)) -c constraints.txt -e '.[recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,quantize,trl,ray,test,lint,docs]'
-	$(call quicker_starts,$(VENV))
-	touch $(STAMP)
+	$(call install_into,$(VENV)) -c constraints.txt $(needs_$*)
+	touch $@ $(if $(filter all,$*),$(addprefix $(NEEDS),run recipes test lint docs))
 
-run: $(STAMP)  ## time two hosted machines behind a slow link, and one machine, to the same loss
+install: $(NEEDS)all  ## all that any test needs
+
+constraints: $(NEEDS)run  ## pin all packages that pyproject.toml needs; versions that are pinned already stay
+	$(BIN)/python $(INSTALL) -c constraints.txt uv
+	$(BIN)/python -m uv pip compile -q pyproject.toml --universal --python-version 3.10 --all-extras \
+		--group slow-tests --group installers --no-annotate --custom-compile-command "make constraints" -o constraints.txt
+
+run: $(NEEDS)run  ## time two hosted machines behind a slow link, and one machine, to the same loss
 	$(BIN)/python -m recipes.demo
 
-headline: $(STAMP)  ## the same three times, and write the median into the README and the manual; needs a quiet machine
+headline: $(NEEDS)run  ## the same three times, and write the median into the README and the manual; needs a quiet machine
 	$(BIN)/python -m benchmarks.headline
 
-tables: $(STAMP)  ## measure all tables with a loss of slow_link again, after a change of its defaults
+tables: $(NEEDS)recipes  ## measure all tables with a loss of slow_link again, after a change of its defaults
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.defaults
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
+SLICE ?= $(shell expr $$(cat .ci/slice) % 5)
 
-SUITE = $(if $(SUITE_TMPDIR),TMPDIR=$(SUITE_TMPDIR)) OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m "not pretrained" $(PARALLEL)
+SUITE = $(if $(SUITE_TMPDIR),TMPDIR=$(SUITE_TMPDIR)) OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras $(PARALLEL)
+ONLY_SLOW := -m "slow and not smoke and not pretrained"
 
-test: $(STAMP)  ## cheap cases, a fit and resume of each family, a hosted run, frozen checkpoints; torch is unpatched
-	SHORTCUTS=0 $(SUITE) --part quick
+test: $(NEEDS)test  ## the quick cases, a fit and resume of each family, a hosted run, and the frozen files of releases
+	$(SUITE) -m "(not slow or smoke) and not pretrained"
 
-test-rest: $(STAMP)  ## all that `make test` leaves out, but for the tests that download a model
-	$(SUITE) --part rest
+test-hosted: $(NEEDS)test  ## the slow cases of hosted runs
+	$(SUITE) $(ONLY_SLOW) tests/sites
 
-test-all: $(STAMP)  ## both in one run
-	$(SUITE)
+test-slice: $(NEEDS)all  ## a fifth of the other slow cases: SLICE=0 to 4, or else the one that .ci/slice names
+	$(SUITE) $(ONLY_SLOW) --ignore tests/sites --slice $(SLICE)
 
-costs: $(STAMP)  ## the same, and write tests/costs.json, which selects the cases of `make test`
-	$(SUITE) --write-costs
+test-all: $(NEEDS)all  ## all cases but those that download a model
+	$(SUITE) -m "not pretrained"
 
-# Whole jobs with pretrained models, which run from the wheel. The hosted one is the tutorial.
-JOBS := tests/recipes/test_main_job.py tests/recipes/test_hosted_job.py tests/recipes/test_use_job.py
+# Whole jobs with pretrained models, which run from the wheel.
+TUTORIAL := tests/recipes/test_hosted_job.py
+JOBS := tests/recipes/test_main_job.py tests/recipes/test_use_job.py
 
 # Keep freed memory, since the kernel would clear the pages of large tensors again in each step.
-wheel pretrained: export GLIBC_TUNABLES := glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=2000000000
+wheel wheel-jobs pretrained: export GLIBC_TUNABLES := glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=2000000000
 
-pretrained: $(STAMP)  ## the tests with pretrained models; `make wheel` runs the job on two nodes
-	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained $(addprefix --ignore=,$(JOBS))
+pretrained: $(NEEDS)test  ## the tests with pretrained models, but for those that run from the wheel
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained $(addprefix --ignore=,$(TUTORIAL) $(JOBS))
 
 files = $(foreach name,$(1),$(or $(wildcard tests/test_$(name).py tests/*/test_$(name).py tests/*/*/test_$(name).py),$(error no test_$(name).py)))
 # Tests that start no processes and take seconds.
 QUICK = $(call files,layers plan qsr outer later ledger places plain samples topology_static real_time_hub whole_files)
 # What depends most on the version of torch and Lightning, and on their inner workings: fits, checkpoints, messages, names.
-SLICE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets held_still releases outages starts export finetune_llm_templates finetune_vision_data last_checkpoint)
+FRAGILE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets held_still releases outages starts export finetune_llm_templates finetune_vision_data last_checkpoint)
 
 check: lint  ## linters, types, and tests that start no processes: about a minute
-	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q -m "not slow and not trainer" $(PARALLEL) $(QUICK)
+	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q -m "not slow" $(PARALLEL) $(QUICK)
 
-unpatched: $(STAMP)  ## a slice of the suite without the shortcuts of tests/support/startup.py
-	SHORTCUTS=0 OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q $(call files,trainer_strategies trainer_evaluation)
-
-lint: $(STAMP)
+lint: $(NEEDS)lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-bench: $(STAMP)  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets
+bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets
 	$(BIN)/python -m benchmarks.engine.step_time
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.plans.gossip_scaling
 	$(BIN)/python -m benchmarks.compress.compressors --sizes 1000000 --seconds 0.1
 	$(BIN)/python -m benchmarks.compress.powersgd
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.compress.budgets --steps 60 --every 20
 
-gpu: $(STAMP)  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/measurements/gpu.md
+gpu: $(NEEDS)recipes  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/measurements/gpu.md
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)
 
-docs: $(STAMP)  ## the documentation as a site, in site/
+docs: $(NEEDS)docs  ## the documentation as a site, in site/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 share_torch = find "$(call packages,$(abspath $(VENV)))" -maxdepth 1 \( -name torch -o -name 'torch-*' -o -name torchgen \
 	-o -name functorch -o -name 'torchvision*' -o -name 'triton*' -o -name 'nvidia*' \) -exec ln -sf {} "$(call packages,$(1))" \;
 
 # Only torch is shared with .venv, as links. All else comes from the wheel's requirements, so a missing one shows.
-wheel: $(STAMP)  ## build the wheel, install it in an environment of its own, run the README's example, the tutorial and the main jobs
+wheel-env: $(NEEDS)recipes
 	rm -rf build dist .venv-wheel
 	$(BIN)/python -m pip wheel -q --no-deps --wheel-dir dist .
 	$(PYTHON) -m venv .venv-wheel
 	$(call share_torch,.venv-wheel)
 	$(call install_into,.venv-wheel) -c constraints.txt "$$(ls dist/*.whl)[finetune,quantize]" \
 		pytest pytest-timeout pytest-rerunfailures scikit-learn
-	$(call quicker_starts,.venv-wheel)
-	cp -r --parents tests README.md docs/tutorial.md pyproject.toml dist  # away from the sources, which would hide the wheel
+	cp -r --parents tests .ci/slice README.md docs/tutorial.md pyproject.toml dist  # away from the sources, which would hide the wheel
 	cd dist && ../.venv-wheel/bin/dopt list > /dev/null
-	cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras tests/docs/test_readme.py $(JOBS)
+
+FROM_WHEEL = cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q --all-extras
+
+wheel: wheel-env  ## build the wheel, install it in an environment of its own, and run the README's example and the tutorial
+	$(FROM_WHEEL) tests/docs/test_readme.py $(TUTORIAL)
+
+wheel-jobs: wheel-env  ## the same with the other jobs for users' data
+	$(FROM_WHEEL) $(JOBS)
 
 OLDEST := .venv-oldest
 
@@ -129,14 +147,13 @@ $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
 	$(call install_into,$(OLDEST)) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]' bitsandbytes
 	$(OLDEST)/bin/python $(INSTALL) --no-deps --upgrade --target $(OLDEST)/quantize transformers==4.53.0
-	$(call quicker_starts,$(OLDEST))
 	touch $@
 
 oldest: oldest-qlora  ## the suite on the oldest versions that pyproject.toml claims
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -m "not pretrained" $(PARALLEL)
 
-oldest-slice: $(STAMP) oldest-qlora  ## a slice of it, and a hosted run between the oldest torch and the newest
-	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(SLICE) $(call files,relayed)
+oldest-slice: $(NEEDS)test oldest-qlora  ## a slice of it, and a hosted run between the oldest torch and the newest
+	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(FRAGILE) $(call files,relayed)
 	OTHER_PYTHON=$(OLDEST)/bin/python OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q $(call files,fixed_ranks) -k different_versions
 
 oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the rest
@@ -153,10 +170,10 @@ newest:  ## a slice of the suite on the newest versions that pyproject.toml admi
 	$(NEWEST)/bin/python -m uv pip install -q --upgrade -e '.[recipes,finetune,quantize,sites,report,test]'
 	$(NEWEST)/bin/python --version
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
-	SHORTCUTS=0 OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(SLICE) $(call files,qlora readme) \
+	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(FRAGILE) $(call files,qlora readme) \
 		"tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
-projects: $(STAMP)  ## train three public projects with DDP and with one changed line, in an environment of its own
+projects:  ## train three public projects with DDP and with one changed line, in an environment of its own
 	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects
 	.venv-projects/bin/python $(INSTALL) -c constraints.txt torch torchvision
 	.venv-projects/bin/python $(INSTALL) -c constraints.txt -e . neuralforecast scvi-tools scanpy chemprop
@@ -166,7 +183,7 @@ PEERS ?= .venv-peers
 
 peers-env: $(PEERS)/.installed
 
-$(PEERS)/.installed: $(STAMP)
+$(PEERS)/.installed: $(NEEDS)recipes
 	test -x $(PEERS)/bin/python || $(PYTHON) -m venv $(PEERS)
 	$(call share_torch,$(PEERS))
 	$(PEERS)/bin/python $(INSTALL) -c constraints.txt torchft opentelemetry-sdk hivemind==1.1.12 pillow
@@ -175,7 +192,7 @@ $(PEERS)/.installed: $(STAMP)
 peers: peers-env  ## one script of faults for a hosted run, DDP under torchrun, torchft and hivemind: about ten minutes
 	$(BIN)/python -m benchmarks.hosted.peers --python $(PEERS)/bin/python
 
-chaos: $(STAMP)  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
+chaos: $(NEEDS)test  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 
 clean:

@@ -17,6 +17,7 @@ PACKAGE = Path(lightning_dopt_command.__file__).parent
 MODULES = [module.name for module in pkgutil.walk_packages([str(PACKAGE)], "lightning_dopt_command.")]
 
 
+@pytest.mark.slow
 def test_no_module_is_loaded_twice():
     for name in ("lightning_dopt.cli", *MODULES):
         importlib.import_module(name)
@@ -35,6 +36,7 @@ def packages_after(code):
     return {name.partition(".")[0] for name in done.stderr.split()}
 
 
+@pytest.mark.slow
 def test_no_module_needs_torch():
     imported = packages_after(f"import {', '.join(MODULES)}")
     assert "aiohttp" in imported
@@ -46,6 +48,7 @@ def test_the_help_imports_nothing_slow():
     assert not imported & {"torch", "asyncio", "aiohttp", "cryptography", "psutil"}
 
 
+@pytest.mark.slow
 def test_only_the_dispatcher_imports_the_main_package():
     importers = set()
     for file in PACKAGE.rglob("*.py"):

@@ -9,6 +9,8 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 import lightning_dopt
 from lightning_dopt._earlier import table
 
@@ -95,10 +97,12 @@ def is_runtime(parts: Parts) -> bool:
     return family(parts) is not None and len(parts) > 2 and parts[2] in RUNTIMES
 
 
+@pytest.mark.slow
 def test_the_folders_at_the_top() -> None:
     assert {parts[0] for parts in trees() if len(parts) > 1} - {"recipes"} == set(FOLDERS.split())
 
 
+@pytest.mark.slow
 def test_imports_point_down() -> None:
     assert not [
         (here, there)
@@ -107,6 +111,7 @@ def test_imports_point_down() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_imports_between_families_are_listed() -> None:
     pairs = {(family(here), family(there)) for here, there in imports() if family(here) and family(there)}
     assert {(one, other) for one, other in pairs if one != other} == BETWEEN_FAMILIES
@@ -124,6 +129,7 @@ def test_no_runtime_imports_lightning_or_a_strategy() -> None:
     assert not [(here, there) for here, there in found if not is_runtime(there) and ORDER.index(place(there)) >= wall]
 
 
+@pytest.mark.slow
 def test_one_file_knows_where_lightning_comes_from() -> None:
     """Nothing below the strategies needs it: the engine works in a bare torch loop."""
     found = {
@@ -172,6 +178,7 @@ def private_users() -> set[str]:
     return {"/".join(parts) + ".py" for parts, tree in trees().items() if any(map(is_private, ast.walk(tree)))}
 
 
+@pytest.mark.slow
 def test_no_further_file_uses_private_names_of_other_libraries() -> None:
     assert private_users() == set(PRIVATE_USERS.read_text().split())
 

@@ -21,7 +21,7 @@ AFTER_FITS = AT_IMPORT | {
 }
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @SHARDS
 def test_only_the_listed_patches_remain(tmp_path):
     command = [sys.executable, "-m", "tests.support.traces", str(tmp_path)]

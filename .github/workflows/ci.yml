@@ -1,4 +1,4 @@
-# The targets of .ci/run, side by side.
+# The targets of .ci/run side by side, with all slices.
 name: CI
 
 on:
@@ -14,14 +14,21 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  make:
-    name: make ${{ matrix.targets }}
+  checks:
+    name: ${{ matrix.targets }} ${{ matrix.slice }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint docs, test, test-rest, wheel, oldest-slice, unpatched pretrained]
+        targets: [test-slice in-turn]
+        slice: [0, 1, 2, 3, 4]
+        include:
+          - targets: lint docs wheel
+          - targets: test
+          - targets: test-hosted
+    env:
+      SLICE: ${{ matrix.slice }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -30,8 +37,8 @@ jobs:
       - name: Allow the user namespaces that `dopt slow` needs
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - name: Install the S3 server for the tests of shared buckets
-        if: startsWith(matrix.targets, 'test')
         run: |
           "$CONDA/bin/conda" create -q -y -p "$RUNNER_TEMP/weed" --override-channels -c conda-forge seaweedfs
           echo "DOPT_WEED=$RUNNER_TEMP/weed/bin/weed" >> "$GITHUB_ENV"
-      - run: make ${{ matrix.targets }}
+      - name: Run as root, which some tests need for their network namespaces
+        run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.targets }}

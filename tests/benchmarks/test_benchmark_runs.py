@@ -28,6 +28,7 @@ def test_only_what_is_missing_is_trained(tmp_path: Path) -> None:
         Runs(path, {"steps": 6})
 
 
+@pytest.mark.slow
 def test_host_time_compares_methods_in_turns() -> None:
     times = host_time.one_round(["single", "local"], 2)
     assert [len(turns) for turns in times.values()] == [2, 2]

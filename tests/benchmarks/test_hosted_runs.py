@@ -14,6 +14,7 @@ from benchmarks.hosted.records import Model, Record, Step, read_steps
 from benchmarks.hosted.scripts import job
 from lightning_dopt.compress import Sign
 from lightning_dopt_command import slow
+from tests.support import tools
 
 
 def steps(*newest: int | None) -> list[Step]:
@@ -21,6 +22,7 @@ def steps(*newest: int | None) -> list[Step]:
     return [Step(float(second), 0, number) for second, number in enumerate(newest)]
 
 
+@pytest.mark.slow
 def test_a_model_tells_which_steps_it_contains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
@@ -43,6 +45,7 @@ def test_a_model_tells_which_steps_it_contains(tmp_path: Path, monkeypatch: pyte
     assert speed.BATCH == job.BATCH
 
 
+@pytest.mark.slow
 def test_signs_neither_add_nor_hide_marks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     model = job.Job(machine=0, seconds=0.0)
@@ -99,7 +102,7 @@ def test_a_method_that_did_not_run_has_its_reason_and_no_figures() -> None:
 @pytest.mark.timeout(300)
 def test_a_hosted_run_is_played_through_a_kill_and_a_return(tmp_path: Path) -> None:
     if reason := slow.missing(ms=1):
-        pytest.skip(reason)
+        tools.missing(reason)
     run = runs.Run(Hosted, Link(round_trip_ms=10, nat=True), (0.1, 0.1), 1.0, {0.0: "kill", 0.5: "return"})
     record = runs.play(run, tmp_path / "run")
     assert record.outcome() == "yes"

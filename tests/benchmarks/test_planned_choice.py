@@ -22,6 +22,7 @@ def test_time_to_the_goal():
     assert planned.seconds_to(found, "worse", 20, 0.25) == math.inf
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", stored("planned"))
 def test_the_stored_choices_are_those_of_the_planner(recipe):
     """If this fails, run the benchmark: it trains only what is new."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"
 AT_THE_TOP = {"second_machine", "hosted", "defaults", "gpu", "headline", "host_time", "tables", "support", "__init__"}
@@ -53,6 +55,7 @@ def test_the_folders_are_those_of_the_package() -> None:
     assert {name for name, home in homes.items() if not (home / "__init__.py").is_file()} == PROGRAMS
 
 
+@pytest.mark.slow
 def test_every_benchmark_that_is_named_exists() -> None:
     found = mentions()
     assert ("Makefile", "benchmarks.gpu", True) in found

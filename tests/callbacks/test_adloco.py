@@ -83,6 +83,7 @@ def run(plan: Plan, adaptive: AdaptiveBatch | None, steps: int, **options: Any) 
     return spy, trace.stacked(), adaptive and adaptive.state_dict()
 
 
+@pytest.mark.slow
 def test_batches_grow_as_the_norm_test_says_and_only_between_windows() -> None:
     """Two ranks, a round of three steps: the numbers by hand from the gradients that both ranks saw."""
 
@@ -110,6 +111,7 @@ def test_batches_grow_as_the_norm_test_says_and_only_between_windows() -> None:
     assert not torch.equal(weights[0][3], weights[1][3])
 
 
+@pytest.mark.slow
 def test_batches_that_may_not_grow_are_plain_diloco() -> None:
     def job(rank: int) -> Any:
         still = run(plans.adloco(sync_every=3, outer_lr=0.5), AdaptiveBatch(largest=1), 8)[1]
@@ -122,6 +124,7 @@ def test_batches_that_may_not_grow_are_plain_diloco() -> None:
         assert accumulated == [1] * 8
 
 
+@pytest.mark.slow
 def test_what_it_cannot_work_with_is_refused() -> None:
     def job(rank: int) -> list[str]:
         said = []
@@ -155,6 +158,7 @@ def test_what_it_cannot_work_with_is_refused() -> None:
 # ---------------------------------------------------------------------- merging
 
 
+@pytest.mark.slow
 def test_one_trainer_is_diloco_with_plain_sgd_outside() -> None:
     problem = p2()
     reference = path(problem, plans.diloco(4, 0.5, 0.0, nesterov=False), 40, 0.1)
@@ -207,6 +211,7 @@ def test_trainers_know_nothing_of_each_other_before_they_merge() -> None:
     close(both[:, 5], single[:, 0])
 
 
+@pytest.mark.slow
 def test_batches_go_on_growing_from_a_checkpoint(tmp_path: Path) -> None:
     """Saved in the middle of an epoch: the resumed run takes the same windows and ends in the same weights."""
 

@@ -207,6 +207,7 @@ class Sleeper(Regressor):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.slow
 @real_time
 def test_a_slow_rank_a_slow_link_and_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     """First messages between ranks 0 and 1 are late, and rank 2 sleeps in step 33. Then it sleeps in every step."""

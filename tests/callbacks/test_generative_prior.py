@@ -34,6 +34,7 @@ def layers():
     return [first, nn.Identity(), nn.Identity()]
 
 
+@pytest.mark.slow
 def test_radius_zero_equals_the_latent_search(layers):
     x = torch.tensor([[1.0, -0.5, 0.6, 0.0]])
     latent = found(x, layers, [])
@@ -43,6 +44,7 @@ def test_radius_zero_equals_the_latent_search(layers):
     )
 
 
+@pytest.mark.slow
 def test_later_layers_reach_beyond_the_range_as_far_as_their_radii_allow(layers):
     x = torch.tensor([[1.0, -0.5, 0.6, 0.0]])
     latent = found(x, layers, [])
@@ -66,6 +68,7 @@ def test_refusals(layers):
         audit(*attacked(torch.ones(1, 4)), Prior(), "score", generator=GenerativePrior(layers, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_the_callback_searches_with_the_generator_and_leaves_training_alone(layers):
     class Counted(GenerativePrior):

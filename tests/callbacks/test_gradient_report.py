@@ -104,6 +104,7 @@ def test_a_sample_of_a_long_vector_has_its_blocks_in_order() -> None:
     assert (rows[1:, 0] > rows[:-1, 0]).all()
 
 
+@pytest.mark.slow
 def test_cosines_of_sketches() -> None:
     """Of 20 random pairs with known cosines, from one parameter each time."""
     parameter = nn.Parameter(torch.zeros(300, 300))
@@ -156,6 +157,7 @@ class Quadratic(Regressor):
         return 3 * self.net.weight.square().sum()  # type: ignore[union-attr, operator]
 
 
+@pytest.mark.slow
 def test_curvature_beside_the_bound_of_the_learning_rate() -> None:
     """Losses are divided by the accumulated batches, and the bound is that of the optimizer."""
 
@@ -254,6 +256,7 @@ class Dropping(Regressor):
         return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"by_hand": True}, {"accumulate_grad_batches": 3}, {"precision": "bf16-mixed"}, {"precision": "bf16-true"}],
@@ -273,6 +276,7 @@ def test_weights_and_random_numbers_are_as_without_it(options: dict[str, Any]) -
 # ---------------------------------------------------------------------- two ranks
 
 
+@pytest.mark.slow
 def test_two_ranks() -> None:
     """Gradients of a rank are its own also with DDP, and plans measure where replicas are equal."""
 

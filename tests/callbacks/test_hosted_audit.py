@@ -10,7 +10,7 @@ from lightning_dopt.callbacks import CommHealth, LeakageAudit, leakage_audit
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 def test_exact_messages_of_one_sample_reveal_it_as_on_fixed_ranks(tmp_path):

@@ -55,6 +55,7 @@ def test_one_sample_of_a_linear_layer() -> None:
     assert (found - x).abs().max() < 1e-6
 
 
+@pytest.mark.slow
 def test_noise_hides() -> None:
     """The advantage falls as the message gets noisier, and the cheap score agrees while noise is small."""
     torch.manual_seed(0)
@@ -161,6 +162,7 @@ STRATEGIES = {
 }
 
 
+@pytest.mark.slow
 def test_training_stays_the_same() -> None:
     """Model, buffers, optimizer and random state, to the last bit, on both ranks; and only rank 0 has a finding.
 
@@ -197,6 +199,7 @@ def test_refusals() -> None:
         LeakageAudit().setup(trainer(PipelineStrategy(), 2), Regressor(), "fit")
 
 
+@pytest.mark.slow
 def test_command(capsys: pytest.CaptureFixture[str]) -> None:
     """The words of one window are all found in an int8 gradient."""
     cli.main(
@@ -205,6 +208,7 @@ def test_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.search(r"^int8 +100 %$", capsys.readouterr().out, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_picture(tmp_path: Path) -> None:
     images = torch.rand(2, 1, 4, 4)
     finding = Finding(20.0, 10.0, False, images, images.mean(0).expand(2, 1, 4, 4), images)

@@ -21,7 +21,7 @@ from lightning_dopt.topology import Lazy
 from tests.support import forked
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def noisy_net() -> nn.Module:

@@ -65,6 +65,7 @@ def fit(module: LightningModule, *callbacks: Any, strategy: Any = "auto", ckpt: 
     return made
 
 
+@pytest.mark.slow
 def test_one_block_is_ordinary_training() -> None:
     plain, local = Classifier(), Classifier()
     fit(plain)
@@ -72,6 +73,7 @@ def test_one_block_is_ordinary_training() -> None:
     assert torch.equal(flat(plain), flat(local))
 
 
+@pytest.mark.slow
 def test_blocks_learn_and_leave_no_trace() -> None:
     module, plain = Classifier(), Classifier()
     before = flat(module)
@@ -88,6 +90,7 @@ def test_blocks_learn_and_leave_no_trace() -> None:
         assert torch.equal(one, three)  # each loss sees the same noise
 
 
+@pytest.mark.slow
 def test_accumulated_batches_are_one_large_batch() -> None:
     """Also with the factor that Lightning puts on the loss."""
     small, large = Classifier(torch.optim.SGD, 0.0), Classifier(torch.optim.SGD, 0.0)
@@ -97,6 +100,7 @@ def test_accumulated_batches_are_one_large_batch() -> None:
     assert torch.allclose(flat(small), flat(large), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_resumes_exactly_and_without_the_callback(tmp_path: Path) -> None:
     whole = Classifier(noise=0.0)
     save = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
@@ -113,6 +117,7 @@ def test_resumes_exactly_and_without_the_callback(tmp_path: Path) -> None:
         fit(Classifier(), LocalLearning(cuts=["8"]), ckpt=tmp_path / "epoch=0.ckpt")
 
 
+@pytest.mark.slow
 def test_two_ranks(tmp_path: Path) -> None:
     """DDP equals one process with all data, as does an exact plan; replicas with different heads resume exactly."""
 
@@ -143,6 +148,7 @@ def test_two_ranks(tmp_path: Path) -> None:
     assert not torch.equal(ranks[0][2], ranks[1][2])
 
 
+@pytest.mark.slow
 def test_pipeline(tmp_path: Path) -> None:
     """Two stages on two ranks train as two blocks in one process, send no gradients, and resume exactly."""
 
@@ -173,6 +179,7 @@ def test_pipeline(tmp_path: Path) -> None:
     assert ranks[1][1]["activations"]["bytes"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["auglocal", "direct_feedback", "forward_gradient"])
 def test_language_model(rule: str) -> None:
     """The module itself is the network, its embedding is tied to the last layer, and it trains in mixed precision."""

@@ -20,7 +20,7 @@ from lightning_dopt.lowrank import CRNet, ReLoRA, convert
 from recipes.llm import ByteGPT
 from tests.support.trainer_tools import flat, on_ranks
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 TEXT = torch.tensor(list(b"abcdefgh" * 8), dtype=torch.uint8).unfold(0, 17, 1)
 
 

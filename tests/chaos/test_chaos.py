@@ -8,7 +8,6 @@ from tests.chaos.trials import Trials
 from tests.support.versions import SHARDS
 
 
-@pytest.mark.trainer
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "event"),

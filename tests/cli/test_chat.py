@@ -36,6 +36,7 @@ def train(name="base", **model):
     return finetune(name, "chats.jsonl", model=model, callbacks=[LastCheckpoint("saves")], ckpt_path="last")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
 @pytest.mark.parametrize("quantize", [None, pytest.param(4, marks=QUANTIZES)])
 def test_a_merged_model_computes_what_was_trained(kind, quantize, recwarn) -> None:
@@ -55,6 +56,7 @@ def test_a_merged_model_computes_what_was_trained(kind, quantize, recwarn) -> No
     assert not [each for each in recwarn if "does not have the weights" in str(each.message)]
 
 
+@pytest.mark.slow
 @QUANTIZES
 def test_a_base_that_is_saved_in_4_bits_needs_lora_and_merges() -> None:
     pytest.importorskip("bitsandbytes")
@@ -68,6 +70,7 @@ def test_a_base_that_is_saved_in_4_bits_needs_lora_and_merges() -> None:
     torch.testing.assert_close(logits(load("out")), logits(trained), atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 def test_a_base_that_has_moved_or_changed() -> None:
     Path("base/tokenizer.model").write_bytes(b"of SentencePiece")
     train(lora=2)
@@ -82,6 +85,7 @@ def test_a_base_that_has_moved_or_changed() -> None:
         export([LAST, "other", "--merge"])
 
 
+@pytest.mark.slow
 def test_the_options_of_lora_reach_the_adapter_and_bind_a_resumed_run() -> None:
     options = {"lora": 2, "lora_alpha": 3, "lora_dropout": 0.1, "lora_targets": ["q_proj", "mlp.up_proj"]}
     trained = [name for name, p in train(**options).named_parameters() if p.requires_grad]
@@ -97,7 +101,7 @@ def test_the_options_of_lora_reach_the_adapter_and_bind_a_resumed_run() -> None:
         CausalLM("base", lora_alpha=4)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["slow_link", "ddp"])
 def test_the_card_has_the_first_and_the_final_loss_and_measuring_changes_no_weight(strategy) -> None:
     save_model(Path("dropout"), "gpt2")
@@ -124,7 +128,7 @@ def test_the_card_has_the_first_and_the_final_loss_and_measuring_changes_no_weig
     assert "`chats.jsonl`" in card
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_run_of_sites_is_merged_and_has_its_losses_in_the_card() -> None:
     def job(rank):
         strategy = SiteStrategy(str(Path("run").absolute()), name="home")
@@ -140,6 +144,7 @@ def test_a_run_of_sites_is_merged_and_has_its_losses_in_the_card() -> None:
     assert f"| 5 | `val/loss on home` | {after:.4g} |" in card
 
 
+@pytest.mark.slow
 def test_the_code_of_the_card_runs_and_a_readme_of_the_user_stays() -> None:
     trained = train(lora=2).model
     Path("out").mkdir()
@@ -152,6 +157,7 @@ def test_the_code_of_the_card_runs_and_a_readme_of_the_user_stays() -> None:
     assert torch.equal(logits(names["model"]), logits(trained))
 
 
+@pytest.mark.slow
 def test_checkpoint_adapter_and_merged_model_give_the_trained_answer(capsys) -> None:
     module = train(lora=2, lr=0.1)
     ids = module.tokenizer("<|start|>user\nSay 3.<|end|>\n<|start|>assistant\n", return_tensors="pt")["input_ids"]
@@ -166,6 +172,7 @@ def test_checkpoint_adapter_and_merged_model_give_the_trained_answer(capsys) -> 
         assert capsys.readouterr().out == expected + "\n"
 
 
+@pytest.mark.slow
 def test_a_conversation_keeps_its_turns_until_the_context_is_full(monkeypatch, capsys) -> None:
     prompts, generate = [], transformers.LlamaForCausalLM.generate
     tokenizer = transformers.AutoTokenizer.from_pretrained("base")
@@ -185,6 +192,7 @@ def test_a_conversation_keeps_its_turns_until_the_context_is_full(monkeypatch, c
     assert prompts[-1] == []
 
 
+@pytest.mark.slow
 def test_a_classifier_of_texts_prints_its_labels(capsys) -> None:
     from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
 
@@ -198,6 +206,7 @@ def test_a_classifier_of_texts_prints_its_labels(capsys) -> None:
     assert [float(scores[label]) for label in "ab"] == pytest.approx(expected.softmax(-1)[0].tolist(), abs=1e-3)
 
 
+@pytest.mark.slow
 def test_a_classifier_of_images_prints_its_labels(capsys) -> None:
     from lightning_dopt.recipes.vision.finetune import Finetune
     from lightning_dopt.recipes.vision.pictures import PictureFolder

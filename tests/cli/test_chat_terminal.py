@@ -2,10 +2,13 @@
 
 import os
 
+import pytest
+
 from lightning_dopt.cli import main, responders
 from tests.support.tiny_lm import save_model
 
 
+@pytest.mark.slow
 def test_a_pasted_text_is_one_message_and_commands_are_none(tmp_path, monkeypatch, capsys):
     keyboard, terminal = os.openpty()
     typed = iter([b"first line\n\nthird line\n", b"/help\n", b"again\n", b"exit\n"])

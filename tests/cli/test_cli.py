@@ -98,6 +98,7 @@ def test_list_holds_every_method_and_component(dopt) -> None:
     assert "``" not in text
 
 
+@pytest.mark.slow
 def test_describe_agrees_with_the_forecast(dopt) -> None:
     text = dopt("describe diloco --sync_every 50 --codec int8 -n 4 --parameters 1e6")
     told = forecast(plans.diloco(50, codec=Int8()), 4, square_layers(1_000_000))
@@ -110,6 +111,7 @@ def test_describe_agrees_with_the_forecast(dopt) -> None:
     assert re.search(r"anchors +4 MB\n  outer optimizer +4 MB", text)
 
 
+@pytest.mark.slow
 def test_describe_builds_nested_codecs_and_topologies(dopt) -> None:
     line = "describe gossip --topology ring --topology.hops 2 --codec=difference --codec.codec top_k"
     text = dopt(f"{line} --codec.codec.ratio 0.01 --codec.gamma=0.2 -n 6")
@@ -118,6 +120,7 @@ def test_describe_builds_nested_codecs_and_topologies(dopt) -> None:
     assert "no options" in dopt("describe lo_fi")
 
 
+@pytest.mark.slow
 def test_describe_measures_a_model(dopt) -> None:
     text = dopt("describe local_sgd --sync_every 10 --model torch.nn.BatchNorm1d --model.num_features 1000 -n 2")
     assert "2,000 parameters in 2 tensors (8 kB), 2 ranks, 1000 steps" in text
@@ -125,6 +128,7 @@ def test_describe_measures_a_model(dopt) -> None:
     assert re.search(r"buffers +100 +16 kB +1\.6 kB", text)  # mean and variance in float64, and not the counter
 
 
+@pytest.mark.slow
 def test_simulate_compares_with_every_step(dopt) -> None:
     text = dopt("simulate diloco -n 8 --mbit 20 --ms 25 --parameters 10e6 --steps 1000 --step-seconds 0.1")
     every = 2 * 7 * (0.05 + 40e6 / 8 * 8e-6 / 20)  # seconds of one all-reduce
@@ -143,6 +147,7 @@ def test_simulate_counts_the_means_of_replicas(dopt) -> None:
     assert "8.333 times fewer bytes" in text
 
 
+@pytest.mark.slow
 def test_topology_says_what_summary_says(dopt, tmp_path: Path) -> None:
     text = dopt("topology one_peer_exponential -n 16")
     assert "exact after 4 rounds" in text
@@ -259,6 +264,7 @@ FOUR = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("text", "cls", "plan"),
@@ -333,6 +339,7 @@ def test_yaml_builds_the_plan(text: str, cls: type[ReplicaStrategy], plan: Plan,
     assert strategy.plan == plan
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_yaml_takes_torch_optimizers_and_links(tmp_path: Path) -> None:
     sync = part("Sync", outer=part("torch.optim.Adagrad", lr=0.25))
@@ -376,6 +383,7 @@ def test_short_names_on_the_command_line(options: list[str], plan: Plan) -> None
     assert strategy.timeout.total_seconds() == (60 if ".timeout=60" in options else 1800)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_saved_configurations_say_the_same(tmp_path: Path) -> None:
     made = command(["--trainer.strategy=k_gt", "--trainer.strategy.codec=int8", "--trainer.devices=2"])
@@ -405,7 +413,6 @@ def test_optimizers_print_without_addresses() -> None:
     assert repr(FromOptimizer(partial(torch.optim.SGD, lr=0.1))) == "FromOptimizer(optimizer=partial(SGD, lr=0.1))"
 
 
-@pytest.mark.trainer
 @pytest.mark.slow
 def test_fit_on_two_processes(tmp_path: Path) -> None:
     """The launcher runs the same script again for rank 1, which must find the class paths of the current directory."""

@@ -49,6 +49,7 @@ def fit(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.slow
 def test_files_and_those_that_they_name_are_read_however_they_are_saved(fit, tmp_path):
     write(tmp_path / "model.yaml", SAVED["utf-16"](CONFIG.rpartition("model: ")[2]))
     pasted = CONFIG.replace("\n  ", "\n\u00a0\u00a0").rpartition("{")[0] + "model.yaml\n---\n"
@@ -56,6 +57,7 @@ def test_files_and_those_that_they_name_are_read_however_they_are_saved(fit, tmp
     assert fit(SAVED["utf-16"](pasted)) == fit(CONFIG)
 
 
+@pytest.mark.slow
 def test_values_mean_what_their_type_asks_for(fit):
     text = CONFIG.replace("20", "1e4").replace("10,", "1e2,").replace("int8", "None").rpartition("model")[0]
     text += "  default_root_dir: none\n  limit_val_batches: 1e0\nckpt_path: None\n"
@@ -84,6 +86,7 @@ def test_refused_in_one_line(fit, content, words, said):
     assert re.fullmatch(rf"dopt fit: .*{re.escape(said)}.*\n", fit(content, *words))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_named_as_such(fit, tmp_path):
     torch.save({"weights": torch.zeros(3)}, tmp_path / "last.ckpt")
     assert fit("{}", "-c", "last.ckpt").startswith("dopt fit: last.ckpt: is a checkpoint, not text; to continue a run")

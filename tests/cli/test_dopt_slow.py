@@ -45,6 +45,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 @pytest.mark.parametrize("ms", [0, 25])
 def test_links_limit_delay_and_count(tmp_path, ms):
@@ -62,6 +63,7 @@ def test_links_limit_delay_and_count(tmp_path, ms):
     assert f"node 0 sent {report['sent'][0] / 1e6:.2f} MB" in err
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_ranks_have_the_environment_of_torchrun_and_one_interface(tmp_path):
     script = (
@@ -77,6 +79,7 @@ def test_ranks_have_the_environment_of_torchrun_and_one_interface(tmp_path):
     ]
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_each_node_has_its_own_disk_at_one_path(tmp_path):
     for _ in range(2):
@@ -86,6 +89,7 @@ def test_each_node_has_its_own_disk_at_one_path(tmp_path):
     assert sorted(path.name for path in (tmp_path / "d").iterdir()) == ["node0", "node1"]
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_hints_after_a_failure(tmp_path):
     (tmp_path / "data.txt").touch()
@@ -111,6 +115,7 @@ pathlib.Path("saved" + os.environ["RANK"]).write_text(str(got))
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 @pytest.mark.parametrize(
     ("number", "in_shell"), [(signal.SIGTERM, False), (signal.SIGINT, False), (signal.SIGTERM, True)]
@@ -125,6 +130,7 @@ def test_ranks_get_a_signal_once_and_time_to_save(tmp_path, number, in_shell):
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == [str([int(number)])] * 2
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_nothing_outlives_a_kill(tmp_path):
     """All processes hold the pipe of standard error, or the lock; ``communicate`` and ``flock`` wait for the last."""
@@ -135,6 +141,7 @@ def test_nothing_outlives_a_kill(tmp_path):
     subprocess.run(["flock", "-w", "30", tmp_path / "lock", "true"], check=True)
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_timeout_and_grace(tmp_path):
     words = ["--timeout", "1", "--grace", "0.2", "--report", "r.json"]
@@ -144,6 +151,7 @@ def test_timeout_and_grace(tmp_path):
     assert "not ended within --grace 0.2 s: [1]" in err
 
 
+@pytest.mark.slow
 @needs_nodes
 @pytest.mark.parametrize(("words", "statuses"), [([], [143, 7]), (["--keep-going"], [0, 7])])
 def test_a_failure_stops_the_others(tmp_path, monkeypatch, words, statuses):
@@ -192,6 +200,7 @@ def test_bad_options_end_with_one_line(capfd, words, message):
     assert message in line
 
 
+@pytest.mark.slow
 def test_it_imports_no_torch():
     script = "import sys, lightning_dopt_command.slow; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], env=ENVIRONMENT, check=True)
@@ -206,6 +215,7 @@ print(*map(socket.gethostbyname, ("node0", "node1")), before, os.environ.get("GL
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_a_node_has_the_hosts_file_of_debian(tmp_path):
     _, out, err = run(tmp_path, *python(INTERFACES))

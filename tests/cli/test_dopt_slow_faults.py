@@ -60,6 +60,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_nat_passes_only_connections_to_an_open_port(tmp_path):
     status, out, err = run(tmp_path, "--nat", *python(NAT))
@@ -67,6 +68,7 @@ def test_nat_passes_only_connections_to_an_open_port(tmp_path):
     assert sorted(out.splitlines()) == ["10.77.0.2 True True", "[1] 192.168.1.2 True"]
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_lost_packets_are_sent_again_without_bbr(tmp_path):
     status, out, err = run(tmp_path, "--loss", "2", *python(LOSS))
@@ -76,6 +78,7 @@ def test_lost_packets_are_sent_again_without_bbr(tmp_path):
     assert control in ("cubic", "reno")
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_a_file_cuts_the_link_while_it_exists(tmp_path):
     status, _, err = run(tmp_path, "--outage-file", "cut", *python(OUTAGE))
@@ -112,6 +115,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 @pytest.mark.parametrize(
     ("words", "folder"), [("--nat --loss 1 --outage 0:1", "dopt_run/node{}"), ("--disks d", "d/node{}/dopt_run")]
@@ -140,6 +144,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @needs_nodes
 @pytest.mark.parametrize("words", ["--loss 1", "--loss 1 --nat"])
 def test_a_hosted_run_that_loses_packets_gets_no_bbr(tmp_path, words):
@@ -149,6 +154,7 @@ def test_a_hosted_run_that_loses_packets_gets_no_bbr(tmp_path, words):
     assert line.split()[-2:] in (["cubic", "cubic"], ["reno", "reno"])
 
 
+@pytest.mark.slow
 @needs_nodes
 def test_a_host_finds_the_address_of_its_interface(tmp_path):
     _, _, err = run(tmp_path, "-n", "1", "--", sys.executable, "-m", "lightning_dopt_command", "host", "--", "true")

@@ -16,6 +16,7 @@ def tell(fits, stage):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stage", "starts"), [("training", 4), ("refused", 1), ("finished", 1), ("starting", 1)])
 def test_only_a_crash_in_training_is_restarted(machines, stage, starts):
     script = f"{TELLS}assert not (here / 'progress.json').exists(); count(); tell(1, {stage!r}); sys.exit(7)"
@@ -26,6 +27,7 @@ def test_only_a_crash_in_training_is_restarted(machines, stage, starts):
     assert not Path("b/unfinished").exists()
 
 
+@pytest.mark.slow
 def test_a_host_that_fails_after_its_fits_serves_a_machine_that_is_between_them(machines):
     host = machines.host(*python(f"{TELLS}until('b/joined'); tell(2, 'finished'); sys.exit(7)"))
     script = f"{TELLS}tell(1, 'finished'); until('next'); tell(2, 'finished'); until('end')"
@@ -37,6 +39,7 @@ def test_a_host_that_fails_after_its_fits_serves_a_machine_that_is_between_them(
     assert joiner.status() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fits", [0, 1])
 def test_no_machine_waits_for_a_fit_that_the_host_will_not_begin(machines, fits):
     patient = "import lightning_dopt_command.hosted.hosting as h; h.NOTICE_SECONDS = 100"
@@ -49,6 +52,7 @@ def test_no_machine_waits_for_a_fit_that_the_host_will_not_begin(machines, fits)
     assert f"the host's command has ended before fit {fits + 1}" in joiner.said
 
 
+@pytest.mark.slow
 def test_options_reach_the_command_and_hold_for_one_start(machines):
     script = "join(); sys.exit(sum(name in os.environ for name in ('DOPT_ALLOW_CHANGES', 'DOPT_LOCAL_FITS')))"
     options = ["--machines", "3", "--allow_changes", "--local_fits", "--restarts", "0"]

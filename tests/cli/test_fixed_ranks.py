@@ -19,7 +19,7 @@ from tests.support.relayed_ranks import bad_link, results_of
 from tests.support.relayed_ranks import machines as machines
 from tests.support.slow_command import _nodes, needs_nodes  # noqa: F401
 
-pytestmark = [pytest.mark.trainer, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 SHARDED = ["sharded"] if torch.__version__ >= "2.9" else []
 OTHER_PYTHON = os.environ.get("OTHER_PYTHON")
 

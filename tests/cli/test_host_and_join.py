@@ -45,6 +45,7 @@ def mode(path):
     return os.stat(path).st_mode & 0o777
 
 
+@pytest.mark.slow
 def test_both_commands_give_their_command_the_run(machines):
     began = time.time()
     host = machines.host("--address", "host.invalid:443", *python(REPORTS + "until('end')"))
@@ -67,6 +68,7 @@ def test_both_commands_give_their_command_the_run(machines):
     assert joiner.said == f"dopt join: reached dopt://{inside}; this machine is home\n"
 
 
+@pytest.mark.slow
 def test_invitation_and_name_survive_restarts_and_a_folder_may_change_its_role(machines):
     assert machines.host(*python(REPORTS)).status() == 0
     word, name = machines.word(), machines.seen("a")["DOPT_SITE"]
@@ -87,6 +89,7 @@ def test_invitation_and_name_survive_restarts_and_a_folder_may_change_its_role(m
     assert machines.seen("a")["DOPT_INVITATION"] == machines.word("b") != word
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["s3://bucket/run", "shared"])
 def test_joining_a_bucket_passes_no_invitation_on(machines, store):
     Path("shared").mkdir()
@@ -101,6 +104,7 @@ def test_a_machine_without_torch_refuses_to_export_in_one_line(machines):
     assert export.said == "dopt export: needs torch; install it, or run this command on a machine that trains\n"
 
 
+@pytest.mark.slow
 def test_a_folder_and_a_port_serve_one_launcher(machines):
     machines.host()
     in_folder = machines.start("join", "a/invitation", "--dir", "a", "--", "true")
@@ -111,6 +115,7 @@ def test_a_folder_and_a_port_serve_one_launcher(machines):
         assert option in line
 
 
+@pytest.mark.slow
 def test_each_wrong_invitation_has_its_own_line_that_does_not_repeat_it(machines):
     machines.host()
     word = machines.word()
@@ -135,6 +140,7 @@ def test_each_wrong_invitation_has_its_own_line_that_does_not_repeat_it(machines
 IMPATIENT = "import lightning_dopt_command.hosted.joining as j; j.PATIENCE = j.REMIND_SECONDS = 0"
 
 
+@pytest.mark.slow
 def test_a_machine_waits_for_its_host(machines):
     assert machines.host("--", "true").status() == 1
     interrupted = machines.join("a/invitation", *python(REPORTS), setting=IMPATIENT).says("unreachable")
@@ -154,6 +160,7 @@ def test_a_machine_waits_for_its_host(machines):
     assert Path("b/seen").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "words", "status", "starts", "last_line"),
     [
@@ -173,6 +180,7 @@ def test_only_a_crash_after_joining_is_restarted(machines, script, words, status
     assert last_line in lines[-1] if last_line else not lines
 
 
+@pytest.mark.slow
 def test_a_command_that_trains_alone_is_reported_while_it_runs(machines):
     impatient = "import lightning_dopt_command.hosted.launcher as launcher; launcher.JOIN_SECONDS = 0"
     joiner = machines.join(".", *python("until('end')"), setting=impatient)
@@ -195,6 +203,7 @@ sys.exit(5)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_arrives_once_and_nothing_is_restarted(machines, number):
     def take_terminal():
@@ -217,6 +226,7 @@ def test_a_signal_arrives_once_and_nothing_is_restarted(machines, number):
     os.close(its_end)
 
 
+@pytest.mark.slow
 def test_sigterm_reaches_the_trainer_behind_a_shell(machines):
     script = "signal.signal(15, lambda *_: (time.sleep(0.2), open('saved', 'w'), sys.exit())); join(); until('never')"
     joiner = machines.join(".", "--", "sh", "-c", '"$0" -c "$1"; true', sys.executable, PRELUDE + script)
@@ -226,6 +236,7 @@ def test_sigterm_reaches_the_trainer_behind_a_shell(machines):
     assert Path("saved").exists()
 
 
+@pytest.mark.slow
 def test_ctrl_z_suspends_the_command_too(machines):
     joiner = machines.join(".", *python("(here / 'pid').write_text(str(os.getpid())); join(); until('end')"))
     machines.has("b/joined")
@@ -245,6 +256,7 @@ subprocess.Popen(["sleep", "1000"], pass_fds=[lock.fileno()])
 """
 
 
+@pytest.mark.slow
 def test_nothing_outlives_a_killed_launcher(machines):
     in_own_session = 'subprocess.Popen(["sleep", "1000"], pass_fds=[lock.fileno()], start_new_session=True)'
     joiner = machines.join(".", *python(f"{HOLDS_A_LOCK}{in_own_session}; join(); until('never')"))
@@ -254,6 +266,7 @@ def test_nothing_outlives_a_killed_launcher(machines):
         fcntl.flock(lock, fcntl.LOCK_EX)
 
 
+@pytest.mark.slow
 def test_a_restart_finds_no_process_of_the_crashed_command(machines):
     joiner = machines.join(".", "--restarts", "1", *python(f"{HOLDS_A_LOCK}join(); sys.exit(count() + 10)"))
     assert joiner.status() == 12
@@ -268,6 +281,7 @@ def visited(machines, **options):
     return host, joiner
 
 
+@pytest.mark.slow
 def test_the_host_serves_until_the_others_have_finished(machines):
     host, joiner = visited(machines)
     Path("end").touch()
@@ -278,6 +292,7 @@ def test_the_host_serves_until_the_others_have_finished(machines):
     assert host.said.endswith("the other machines have finished\n")
 
 
+@pytest.mark.slow
 def test_the_host_serves_a_machine_that_is_still_starting(machines):
     host = machines.host(*python("join(); until('end')"))
     machines.join("a/invitation", "--name", "second", *python(f"until('loaded')\n{VISITS}")).says("reached")
@@ -290,6 +305,7 @@ def test_the_host_serves_a_machine_that_is_still_starting(machines):
     assert host.said.endswith("the other machines have finished\n")
 
 
+@pytest.mark.slow
 def test_a_host_that_has_never_joined_keeps_no_machine_waiting(machines):
     host = machines.host(*python("until('end')"))
     machines.join("a/invitation", *python("until('the model of the host')")).says("reached")
@@ -298,6 +314,7 @@ def test_a_host_that_has_never_joined_keeps_no_machine_waiting(machines):
     assert "without joining the run" in host.said.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_the_host_does_not_wait_for_ever_for_a_dead_machine(machines):
     host, joiner = visited(
         machines, setting="import lightning_dopt_command.hosted.hosting as h; h.LINGER_SECONDS = 0.3"

@@ -57,6 +57,7 @@ CONFIGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CONFIGS)
 def test_a_configuration_beyond_a_limit(kind, tmp_path):
     content, said = CONFIGS[kind]
@@ -66,6 +67,7 @@ def test_a_configuration_beyond_a_limit(kind, tmp_path):
     assert said in output
 
 
+@pytest.mark.slow
 def test_a_large_graph_in_a_configuration(tmp_path):
     links = [[(k - 1) % 1000, (k + 1) % 1000] for k in range(1000)]
     strategy = f"{{name: gossip, topology: {{name: FromAdjacency, links: {links}}}}}"
@@ -78,6 +80,7 @@ def test_a_large_graph_in_a_configuration(tmp_path):
     assert yaml.safe_load(output)["trainer"]["strategy"]["init_args"]["topology"]["init_args"]["links"] == links
 
 
+@pytest.mark.slow
 def test_a_configuration_at_the_limits(tmp_path):
     deep = "[" * (limits.CONFIG_DEPTH - 1) + "]" * (limits.CONFIG_DEPTH - 1)
     found = read_yaml(write(tmp_path / "a.yaml", f"a: {deep}\nb: &b [{'1, ' * 999}]\nc: [{'*b, ' * 100}]"))
@@ -105,6 +108,7 @@ def test_a_run_beyond_a_limit(line, said, tmp_path):
     assert re.fullmatch(rf"dopt \w+: .*{said}.*\n", output), output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "said"),
     [
@@ -119,6 +123,7 @@ def test_a_large_run_is_answered(line, said, tmp_path):
     assert re.search(said, output), output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco --codec int8 --sync_every 10", "gossip --topology ring"])
 def test_the_closed_form_gives_the_steps_of_the_forecast(method, capsys, monkeypatch):
     def per_step():

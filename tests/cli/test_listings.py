@@ -11,6 +11,7 @@ from lightning_dopt_command import answer, listing, recipes
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["list", "recipes"])
 def test_one_screen_names_groups_that_hold_everything(command):
     screen = answer([command])
@@ -39,6 +40,7 @@ def test_a_name_gives_its_entry():
     assert answer(["recipes", "llm/ddp"]).splitlines()[-1].startswith("llm/ddp  Lightning's own DDP")
 
 
+@pytest.mark.slow
 def test_nothing_advises_to_install_this_package_by_its_name():
     """It is on no index, where its name would find nothing, or a stranger's package."""
     folders = ("lightning_dopt", "lightning_dopt_command", "recipes", "docs", "benchmarks")

@@ -48,6 +48,7 @@ def test_a_billion_weights_fit_where_ddp_fits_and_wait_for_under_a_tenth_of_the_
     assert 1.1 < figure(adapters, "\n  DDP") < 1.2
 
 
+@pytest.mark.slow
 def test_bytes_inside_a_site_do_not_count():
     def saving(options):
         text = simulate(f"slow_link --sync_every 8 --steps 80 --parameters 1M {options}".split())

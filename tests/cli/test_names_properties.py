@@ -33,6 +33,7 @@ def spellings(draw, name):
     return draw(st.sampled_from(["_", "-", ""])).join(words)
 
 
+@pytest.mark.slow
 @examples(100)
 @given(known=st.sampled_from(KNOWN), data=st.data())
 def test_every_spelling_names_the_same_class(known, data):
@@ -47,6 +48,7 @@ def test_no_two_names_have_a_common_spelling():
         assert all(find(name, known) is made for name, made in known.items())
 
 
+@pytest.mark.slow
 @examples(60)
 @given(option=st.sampled_from(list(KINDS)), name=st.text(max_size=12))
 @example(option="codec", name="NONE")
@@ -76,6 +78,7 @@ def written(value, form):
     return [{"name": name, **arguments}, {name: arguments}, {"class_path": name, "init_args": arguments}][form]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @examples(20)
 @example(sync=Sync(codec=Compose(TopK(0.5), Int8())), form=0)

@@ -81,6 +81,7 @@ def test_an_ended_run_counts_all_starts_and_no_pause_between_them():
     }
 
 
+@pytest.mark.slow
 def test_a_long_run_keeps_few_readings_with_the_same_facts():
     whole, kept = machine("a", 10, last=10_000), {}
     whole[77] = replace(whole[77], state=readings.ALONE)
@@ -93,6 +94,7 @@ def test_a_long_run_keeps_few_readings_with_the_same_facts():
     assert overview.terminal.as_text(thinned) == overview.terminal.as_text(expected)
 
 
+@pytest.mark.slow
 def test_damaged_readings_are_named_and_status_needs_no_torch(tmp_path):
     good = {"machine": "a\x1b[2J", "start": "s", "diverged": 1, "of_a_later_release": 1}
     bad = [[], {}, good | {"step": "1"}, good | {"time": float("nan")}, good | {"sent": 10**400}]
@@ -104,6 +106,7 @@ def test_damaged_readings_are_named_and_status_needs_no_torch(tmp_path):
     assert "\x1b" not in text
 
 
+@pytest.mark.slow
 def test_logs_without_readings_name_what_is_missing(tmp_path, capsys):
     pytest.importorskip("bokeh")
     (tmp_path / "metrics.csv").write_text("step,loss,comm/total_bytes,time/elapsed_s\n0,1.0,5,1\n")
@@ -114,7 +117,7 @@ def test_logs_without_readings_name_what_is_missing(tmp_path, capsys):
     assert "--mbit and --ms have no effect: time over the link needs comm/latencies" in capsys.readouterr().err
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("strategy", ["slow_link", "ddp"])
 def test_two_machines_with_fixed_ranks_and_a_resume(strategy, tmp_path, monkeypatch):
@@ -179,7 +182,7 @@ def test_the_bytes_of_both_machines_are_those_on_the_link(tmp_path, monkeypatch)
     assert f"{sent['rented'] / 1e6:.3g} MB by this machine; DDP would have sent " in said
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_host_that_trains_alone_sends_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
     with Programs(tmp_path) as programs:

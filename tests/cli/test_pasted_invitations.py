@@ -57,6 +57,7 @@ def test_no_error_has_a_piece_of_the_secret(command, text, capsys, tmp_path, mon
         assert not any(SECRET[start : start + 6] in said for start in range(20))
 
 
+@pytest.mark.slow
 def test_a_wrapped_command_reaches_the_host(machines):  # noqa: F811
     machines.host()
     word = machines.word()

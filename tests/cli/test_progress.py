@@ -74,7 +74,7 @@ def logged(name, version=0):
         return [float(row[name]) for row in csv.DictReader(file) if row[name]]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
     options = "--trainer.devices 2 --trainer.strategy local_sgd --trainer.strategy.sync_every 2 --trainer.max_epochs 2"
     text = run([*DOPT, *shlex.split(f"{FIT} {LAST} {options} --ckpt_path last")], tmp_path)
@@ -96,7 +96,7 @@ def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
     assert Path("my_model/model.safetensors").exists()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("do", "status", "how", "saved"),
     [
@@ -123,7 +123,7 @@ def test_a_stopped_run_prints_the_command_that_finishes_it(do, status, how, save
         assert not [note for note in whole.notes if "not logged" in note]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "sent"),
     [
@@ -163,6 +163,7 @@ def test_nodes_follow_dopt_slow_also_with_keep_going(strategy, nodes, monkeypatc
     assert config.num_nodes == nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", ["", "--trainer.strategy local_sgd"])
 def test_a_first_run_of_a_recipe_on_one_rank_has_no_advice(chosen, monkeypatch):
     pytest.importorskip("sklearn")
@@ -173,6 +174,7 @@ def test_a_first_run_of_a_recipe_on_one_rank_has_no_advice(chosen, monkeypatch):
     assert any("there is one rank" in str(warning.message) for warning in caught) == bool(chosen)
 
 
+@pytest.mark.slow
 def test_tuning_is_no_run(tmp_path):
     Path("run.yaml").write_text(f"model: {__name__}.Task\ntrainer: {{accelerator: cpu, devices: 2, max_steps: 40}}")
     text = run([*DOPT, "tune", "-c", "run.yaml"], tmp_path)
@@ -180,6 +182,7 @@ def test_tuning_is_no_run(tmp_path):
     assert not re.search("^(Finished|Stopped|Nothing)", text, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_a_mismatch_with_torchrun_is_one_line(tmp_path):
     launcher = {
         "TORCHELASTIC_RUN_ID": "none",
@@ -194,6 +197,7 @@ def test_a_mismatch_with_torchrun_is_one_line(tmp_path):
     assert Path("log").read_text().splitlines()[-1].startswith("dopt fit: You set `devices=3`")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("do", "options", "how"),
     [
@@ -210,6 +214,7 @@ def test_an_early_end_is_not_called_finished(do, options, how, monkeypatch, caps
     assert ("train/loss" in text) == (do == "stop")
 
 
+@pytest.mark.slow
 def test_under_lightnings_own_strategies_a_save_is_known_as_unfinished_and_a_denied_one_raises(monkeypatch):
     pytest.importorskip("safetensors")
     words = shlex.split(f"{FIT} {LAST} --trainer.callbacks.save_top_k -1 --trainer.max_epochs 2")
@@ -226,6 +231,7 @@ def test_under_lightnings_own_strategies_a_save_is_known_as_unfinished_and_a_den
         cli.main([word.replace("saved", "memory://denied") for word in words])
 
 
+@pytest.mark.slow
 def test_a_finished_run_says_so_again_and_an_own_bar_stays(capsys):
     words = shlex.split(f"{FIT} {LAST} --trainer.max_epochs 1 --ckpt_path last --trainer.callbacks+=TQDMProgressBar")
     cli.main(words)
@@ -237,7 +243,7 @@ def test_a_finished_run_says_so_again_and_an_own_bar_stays(capsys):
     assert (head, rows) == ("Nothing left to train at step 4", last_lines(first)[1])
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 40])
 def test_a_terminal_has_one_line_below_other_output(columns, tmp_path):
     screen, terminal = pty.openpty()
@@ -320,6 +326,7 @@ def test_the_last_step_with_two_optimizers(capsys):
     assert re.findall(r"^step (\S+)", capsys.readouterr().out, re.MULTILINE) == ["2/12", "12/12"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan", ["slow_link --trainer.strategy.plan.sync_every 8", "diloco --trainer.strategy.plan.sync_every 4"]
 )

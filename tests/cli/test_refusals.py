@@ -43,12 +43,14 @@ def refusal_of(line: str, capfd: pytest.CaptureFixture[str]) -> str:
     return err.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_an_os_error_in_a_save_is_taken_for_one_of_the_disk(capfd):
     function, option = PLACES["checkpoints"]
     with mock.patch(function, side_effect=OSError("the mount is gone")):
         assert "the mount is gone" in refusal_of(f"{FIT} {option}", capfd)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("folder", "kind"), [("checkpoints", ValueError), ("sites", ValueError), ("sites", OSError)])
 def test_a_bug_in_a_fit_keeps_its_traceback(folder, kind):
     function, option = PLACES[folder]
@@ -58,6 +60,7 @@ def test_a_bug_in_a_fit_keeps_its_traceback(folder, kind):
     assert any(f"lightning_dopt/{folder}/" in str(entry.path) for entry in caught.traceback)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ValueError, OSError])
 @pytest.mark.parametrize("folder", PLACES)
 def test_a_refusal_from_the_same_place_is_one_line(folder, kind, capfd):
@@ -66,6 +69,7 @@ def test_a_refusal_from_the_same_place_is_one_line(folder, kind, capfd):
         assert refusal_of(f"{FIT} {option}", capfd) == "dopt fit: take another"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["fit", "validate", "test", "predict"])
 @pytest.mark.parametrize(
     "variables",

@@ -65,6 +65,7 @@ async def echo():
         each.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["resets", "new address"])
 def test_a_connection_does_not_notice_a_broken_link(tmp_path, monkeypatch, fault):
     monkeypatch.setattr(messages, "WINDOW", 1 << 20)
@@ -149,6 +150,7 @@ def test_a_sender_waits_when_the_receiver_uses_nothing():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_host_can_neither_read_nor_change_a_sealed_frame():
     async def main():
         sender, receiver = (Channels(ATTEMPT, number, 2, bool, "secret") for number in range(2))

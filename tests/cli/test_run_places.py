@@ -13,7 +13,7 @@ from tests.support.hosted_commands import machines, python, until  # noqa: F401
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_all_names_of_a_run_lead_to_it(machines, monkeypatch, capsys):  # noqa: F811
     def said(*words):
         capsys.readouterr()

@@ -97,6 +97,7 @@ def test_a_resumed_run_continues_its_curves(read, hosted, tmp_path):
     assert [step for _, metric, step, _ in rows if metric == "val/loss"][:2] == [0, first_epoch_ends]
 
 
+@pytest.mark.slow
 def test_a_new_run_gets_new_curves_and_no_tracker_leaves_no_trace(tmp_path):
     pytest.importorskip("tensorboard")
     with Programs(tmp_path) as programs:
@@ -106,6 +107,7 @@ def test_a_new_run_gets_new_curves_and_no_tracker_leaves_no_trace(tmp_path):
     assert "track" not in (tmp_path / "runs/lightning_logs/version_1/config.yaml").read_text()
 
 
+@pytest.mark.slow
 def test_a_missing_package_is_one_line(monkeypatch, capsys):
     monkeypatch.setattr(trackers, "find_spec", lambda name: None)
     with pytest.raises(SystemExit, match="2"):

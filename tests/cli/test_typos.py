@@ -76,6 +76,7 @@ def test_no_real_option_is_refused(recipe):
     assert all(word.replace("=1", " ") in shown for word in words if not word.startswith("--trainer"))
 
 
+@pytest.mark.slow
 def test_a_copied_recipe_reads_the_copied_data(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     main(["recipes", "copy", "llm/finetune"])
@@ -87,6 +88,7 @@ def test_a_copied_recipe_reads_the_copied_data(tmp_path, monkeypatch, capsys):
     assert "did you mean --model.lora?" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_advice_can_be_pasted_into_the_command(tmp_path):
     options = advice.options_of(SlowLinkStrategy)
     pasted = advice.as_options("sync_every=8, bits=4, evaluate='anchor', last_round=True, max_steps=2", options)

@@ -10,6 +10,7 @@ import pytest
 
 from lightning_dopt.cli import main
 from lightning_dopt_command import readings
+from tests.support import tools
 from tests.support.watched import Programs, until
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -29,7 +30,7 @@ def page():
     pytest.importorskip("bokeh")
     api = pytest.importorskip("playwright.sync_api")
     if shutil.which("chromium") is None:
-        pytest.skip("needs chromium")
+        tools.missing("needs chromium")
     with api.sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
         page = browser.new_page()

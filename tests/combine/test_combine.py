@@ -59,6 +59,7 @@ def noise(n: int, d: int = 6, seed: int = 0) -> Tensor:
 # ---------------------------------------------------------------------- several exchanges
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "error"), [(1, 0.18933), (2, 0.036679), (4, 0.0037416)])
 def test_repeated_gossip_shrinks_the_bias_as_the_closed_form_says(rounds: int, error: float) -> None:
     sim = p1().simulate(Plan([Sync(topology=Ring(), combine=Repeated(rounds))]), 0.1).run(150)
@@ -114,6 +115,7 @@ def test_chebyshev_where_one_round_is_exact() -> None:
     )
 
 
+@pytest.mark.slow
 def test_momentum_gossip_accelerates_on_a_large_ring() -> None:
     values = noise(32)
     far = values - values.mean(0)
@@ -154,6 +156,7 @@ def test_relayed_models_arrive_one_link_per_round() -> None:
     assert sim.bytes == [16, 32, 32, 32, 16]  # a number and a count to each neighbor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [Chain(), Star()])
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_relayed_sums_leave_no_bias(peers: Topology, momentum: float) -> None:
@@ -167,6 +170,7 @@ def test_relayed_sums_leave_no_bias(peers: Topology, momentum: float) -> None:
 # ---------------------------------------------------------------------- push-sum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [Exponential(), OnePeerExponential(), Ring()])
 def test_push_sum_is_plain_gossip_where_rows_sum_to_one(peers: Topology) -> None:
     pushed, plain = (
@@ -179,6 +183,7 @@ def test_push_sum_is_plain_gossip_where_rows_sum_to_one(peers: Topology) -> None
 # ---------------------------------------------------------------------- public copies by edge
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [OnePeerExponential(), OnePeerHypercube(), RandomPairs()])
 def test_differences_over_changing_graphs_with_exact_codes_are_plain_gossip(peers: Topology) -> None:
     coded, plain = (
@@ -188,6 +193,7 @@ def test_differences_over_changing_graphs_with_exact_codes_are_plain_gossip(peer
     torch.testing.assert_close(coded, plain, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [OnePeerExponential(), OnePeerHypercube(), RandomPairs()])
 @pytest.mark.parametrize(("codec", "gamma"), [(Int8(), 1.0), (TopK(0.2), 0.25)])
 def test_differences_over_changing_graphs_agree_on_the_mean(peers: Topology, codec: Int8 | TopK, gamma: float) -> None:
@@ -197,6 +203,7 @@ def test_differences_over_changing_graphs_agree_on_the_mean(peers: Topology, cod
     torch.testing.assert_close(sim.stacked().mean(0), values.mean(0), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_lossy_gossip_by_edge_trains_like_exact_gossip() -> None:
     problem = p2()
     exact = problem.simulate(plans.gossip(OnePeerExponential()), 0.05).run(150)
@@ -275,6 +282,7 @@ class _Ready:
         return self.result
 
 
+@pytest.mark.slow
 def test_messages_of_one_peer_graphs_do_not_grow_with_the_number_of_ranks() -> None:
     sent = {
         n: Quadratics(torch.eye(3).expand(n, 3, 3), torch.zeros(n, 3)).simulate(plans.gossip(), 0.1).run(8).bytes
@@ -298,6 +306,7 @@ def test_buffers_beside_push_sum_are_averaged_not_scaled() -> None:
         torch.testing.assert_close(b, torch.full((3,), 7.0))
 
 
+@pytest.mark.slow
 def test_copies_by_edge_are_forecast_and_warned_of() -> None:
     shapes = {"x": (1000,)}
 

@@ -130,6 +130,7 @@ def trained(rank: int) -> tuple[float, float, float, list[float]]:
     return float(state["error"]), sum(losses) / len(losses), logged, state["weights"].tolist()
 
 
+@pytest.mark.slow
 def test_the_callback_measures_on_the_clients_own_data() -> None:
     (a, by_hand_a, logged, weights_a), (b, by_hand_b, _, weights_b) = on_ranks(trained)
     assert (a, b) == (pytest.approx(by_hand_a, rel=1e-6), pytest.approx(by_hand_b, rel=1e-6))
@@ -154,6 +155,7 @@ def test_the_callback_wants_a_plan_that_asks_for_it() -> None:
         ClientErrors().setup(fit, Regressor(), "fit")
 
 
+@pytest.mark.slow
 def test_all_ranks_stay_equal_send_to_all_and_resume() -> None:
     plan = plans.fedce(2)
     whole, first, again = (mosaic_simulation(plan, 4, sgd(0.05)) for _ in range(3))

@@ -56,6 +56,7 @@ def test_one_liar_of_five_stays_within_the_others(rule: Combine, lie: float) -> 
     assert (combined(rule, rows) - honest.mean(0)).norm() < 2 * (honest - honest.mean(0)).norm(dim=1).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [Trimmed(), Clipped()])
 def test_training_with_a_liar(rule: Combine) -> None:
     """Ranks 1 to 4 want different things near 1; rank 0 sends the wrong way."""

@@ -128,6 +128,7 @@ STORED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", STORED)
 def test_all_devices_compute_the_digests_that_checkpoints_hold(length: int) -> None:
     data = torch.cat([(part * 2654435761 >> 7).to(torch.uint8) for part in torch.arange(length + 3).split(2**20)])[3:]
@@ -294,6 +295,7 @@ TRANSPORTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSPORTS)
 def test_nothing_is_applied_to_weights_or_memories(name: str) -> None:
     """Damage in a late message: weights are those of the inner steps, every memory is as before the round was sent."""
@@ -447,6 +449,7 @@ def test_real_processes_find_it_too(ranks: Ranks, name: str) -> None:
     assert same == (name != "neighbors")  # gossip comes after the inner step
 
 
+@pytest.mark.slow
 def test_identity_in_phases_is_checked_as_bytes() -> None:
     """A codec that changes with the rounds: what is packed in no way has a checksum as well."""
     plan = Plan([Sync(topology=Ring(), codec=Difference(Phases([TopK(0.3), Identity()], [1])))]).guarded()

@@ -95,6 +95,7 @@ class Run(Simulation):
 # ---------------------------------------------------------------------- simulated ranks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [None, TopK(0.4), LowRank(1)], ids=str)
 def test_used_and_kept_gradients_are_all_that_were_computed(codec: Any) -> None:
     run = Run(Plan([Sync(what="gradients", codec=codec)]), {4: 5.0, 9: 2.0, 17: 3.0})
@@ -128,6 +129,7 @@ def test_used_and_kept_changes_are_all_that_were_made() -> None:
     assert run.worlds[LATE].leave_out.missed >= 3  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan", [DDP, plans.compressed_ddp(Int8()), plans.powersgd(1), plans.diloco(3, codec=Int8())], ids=str
 )
@@ -138,6 +140,7 @@ def test_nobody_late_is_the_plain_plan_to_the_bit(plan: Plan) -> None:
     assert not torch.equal(Run(plan, {5: 4.0}).run(12).stacked(), plain.stacked())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", [DDP, plans.compressed_ddp(TopK(0.3)), plans.diloco(3)], ids=str)
 @pytest.mark.parametrize("at", [5, 6, 8])
 def test_a_run_resumes_exactly_with_what_is_late(plan: Plan, at: int) -> None:
@@ -149,6 +152,7 @@ def test_a_run_resumes_exactly_with_what_is_late(plan: Plan, at: int) -> None:
     assert torch.equal(second.run(20 - at).stacked(), whole.stacked())
 
 
+@pytest.mark.slow
 def test_a_round_waits_once_for_a_late_rank() -> None:
     """Four ranks wait for a quarter of a round when the fifth begins to be late, and never again for the same step."""
     run = Run(DDP, {4: 5.0, 12: 1.2, 20: 3.0}).run(30)
@@ -159,6 +163,7 @@ def test_a_round_waits_once_for_a_late_rank() -> None:
     assert waiting.worlds[0].clock.now == pytest.approx(30 + 4.0 + 0.2 + 2.0)  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", [DDP, plans.diloco(8)], ids=str)
 def test_a_rank_that_is_always_slow_still_contributes(plan: Plan) -> None:
     """It takes twice the time for every step, and takes part in every third round at least."""
@@ -217,6 +222,7 @@ def test_what_cannot_work_is_refused_in_one_line(make: Callable[[], object], sai
 # ---------------------------------------------------------------------- real processes
 
 
+@pytest.mark.slow
 def test_real_ranks_do_what_simulated_ones_do(monkeypatch: pytest.MonkeyPatch) -> None:
     """One of three waits in step 4 until the others have taken all others; then it takes them, too."""
     monkeypatch.setattr(leave_out, "PART", 32)  # two ranks sum a part each
@@ -296,6 +302,7 @@ class Waits(Regressor):
                 self.others.set()
 
 
+@pytest.mark.slow
 def test_with_a_trainer_beside_ddp(tmp_path: Path) -> None:
     """Equal to DDP with no rank late. With a late rank replicas stay equal, and a run resumes exactly with its late gradient."""
     forked = multiprocessing.get_context("fork")
@@ -326,6 +333,7 @@ def test_with_a_trainer_beside_ddp(tmp_path: Path) -> None:
     assert [one["calls"] for one in found] == [(12, 5), (10, 4), (12, 5)]
 
 
+@pytest.mark.slow
 def test_a_preempted_run_is_saved_at_one_step_and_resumed_exactly(tmp_path: Path) -> None:
     """Only one rank gets SIGTERM. Then all save after the next sync, as with DDP."""
 

@@ -46,6 +46,7 @@ def test_code_that_arrives_does_not_run(tmp_path: pathlib.Path) -> None:
             plain.unpack(torch.frombuffer(bytearray(sent), dtype=torch.uint8))
 
 
+@pytest.mark.slow
 def test_no_module_unpickles_what_peers_send() -> None:
     """Not by itself, nor through those functions of torch that do."""
     calls = re.compile(r"pickle\.loads?\(|(gather|broadcast|scatter|send|recv)_object|weights_only=False\)")
@@ -65,6 +66,7 @@ def test_no_module_unpickles_what_peers_send() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_broadcast_and_gather() -> None:
     def job(rank: int) -> tuple[object, object]:
         fitter = trainer("local_sgd", max_epochs=1)

@@ -134,6 +134,7 @@ def test_survivors_can_still_exchange() -> None:
     assert {r: e.code for r, e in ended.items()} == {0: 0, 1: 0, 2: 3}, ended
 
 
+@pytest.mark.slow
 @real_time
 def test_a_peer_that_does_not_answer() -> None:
     """The wait ends after ``timeout`` of the world, not of the default group."""

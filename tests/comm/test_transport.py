@@ -93,6 +93,7 @@ def test_all_ranks_hold_the_same_bits(codec: Codec, bucket_mb: float) -> None:
             assert all(torch.equal(g[name], got[0][name]) for name in g)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 3])
 def test_unbiased_codecs_stay_unbiased(n: int) -> None:
     d, draws = 96, 300
@@ -141,6 +142,7 @@ class FirstLegOnly(EF21):
         return Forgetful(self.codec)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.3), Int8(block=8)], ids=repr)
 def test_feedback_on_both_legs_finds_the_optimum(codec: Compressor) -> None:
     both, first, none = (descend(c) for c in (EF21(codec), FirstLegOnly(codec), codec))
@@ -149,6 +151,7 @@ def test_feedback_on_both_legs_finds_the_optimum(codec: Compressor) -> None:
     assert none > 20 * both
 
 
+@pytest.mark.slow
 def test_what_the_owner_keeps_and_what_it_sent_add_up() -> None:
     """The sum of all results and of all residuals is the sum of all mean gradients."""
     n, d, steps = 3, 50, 30
@@ -327,6 +330,7 @@ def test_over_a_link_the_faster_way_is_taken(n: int, ratio: float, link: Link | 
     assert {gradient_lanes(e)[0].channel.transport for e in run.engines} == {way}
 
 
+@pytest.mark.slow
 def test_the_reason_is_told() -> None:
     over = forecast(gradients(ErrorFeedback(TopK(0.25)), "auto"), 4, {"w": (1000,)}, 1, Link(mbit=8, ms=5)).reasons
     # chunks of 250 elements take one byte for a position, not two

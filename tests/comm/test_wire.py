@@ -52,6 +52,7 @@ def measure(plan: dopt.Plan) -> tuple[int, int, int]:
     return ledger.bytes, sum(entry.messages for entry in ledger.entries.values()), sent
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="network namespaces are Linux's")
 def test_ledger_equals_the_interface_counters(tmp_path: Path) -> None:
     n = 4  # of fewer a ring is the complete graph

@@ -257,6 +257,7 @@ def test_a_large_alpha_takes_the_fewest_bytes_and_zeros_change_nothing() -> None
     assert bool(found.measure([torch.full((8192,), torch.nan)], 0).isinf().all())
 
 
+@pytest.mark.slow
 def test_measured_errors_are_those_of_the_codecs() -> None:
     x = gaussian(50, 40)
     s = torch.linalg.svdvals(x)
@@ -274,6 +275,7 @@ def test_measured_errors_are_those_of_the_codecs() -> None:
 # ---------------------------------------------------------------------- limiting cases
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [LowRank(2, 1.0), DCTTopK(0.1, 8)], ids=repr)
 def test_one_choice_is_the_compressor_itself(codec: Compressor) -> None:
     transport = "auto" if codec.linear else "all_gather"  # budgets have no second leg, which auto takes over slow links
@@ -354,6 +356,7 @@ CODECS = {
 each_codec = pytest.mark.parametrize("name", CODECS)
 
 
+@pytest.mark.slow
 @each_codec
 def test_replans_keep_ranks_together_and_lose_nothing(name: str) -> None:
     """T4: what was applied and what is remembered is the sum of all gradients, through every change of plan."""
@@ -387,6 +390,7 @@ def test_replans_keep_ranks_together_and_lose_nothing(name: str) -> None:
     torch.testing.assert_close(-x[0] * 4 + residual, total.sum(0), rtol=1e-5, atol=2e-3)
 
 
+@pytest.mark.slow
 def test_replans_happen_once_a_period() -> None:
     run = simulate(plans.compressed_ddp(LGreCo(TopK(0.1), every=4)))
     (channel, *_) = gradient_channels(run)
@@ -398,6 +402,7 @@ def test_replans_happen_once_a_period() -> None:
     assert history[3] != history[4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [900, 4000, 12_000])
 def test_a_byte_budget_is_never_exceeded(nbytes: int) -> None:
     run = simulate(plans.compressed_ddp(ByteBudget(DenseBelow(TopK(0.05), 50), nbytes, every=2)), n=3)
@@ -411,6 +416,7 @@ def test_a_byte_budget_is_never_exceeded(nbytes: int) -> None:
     assert length > 0.9 * nbytes or nbytes == 12_000
 
 
+@pytest.mark.slow
 def test_buckets_share_a_byte_budget() -> None:
     codec = ByteBudget(TopK(0.05), 3000, every=2)
     run = simulate(Plan([Sync(what=Gradients(bucket_mb=0.01), codec=ErrorFeedback(codec))]))
@@ -425,6 +431,7 @@ def settled(run: Simulation, steps: int) -> Simulation:
     return run
 
 
+@pytest.mark.slow
 def test_a_message_in_flight_is_decoded_as_it_was_packed() -> None:
     """A delayed message leaves before the choice changes and arrives after; nothing is lost."""
     codec = ErrorFeedback(LGreCo(TopK(0.1), every=1))
@@ -442,6 +449,7 @@ def test_a_message_in_flight_is_decoded_as_it_was_packed() -> None:
     assert len({str(c) for c in choices}) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [Ring(), OnePeerExponential()], ids=repr)
 def test_gossip_with_a_budget_keeps_the_mean_and_agrees(peers: Any) -> None:
     codec = Difference(LGreCo(TopK(0.3), every=20, metric="l2sq"), 0.3)
@@ -462,6 +470,7 @@ def test_gossip_with_a_budget_keeps_the_mean_and_agrees(peers: Any) -> None:
     assert run.distance() < 1e-2 * far
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory", [EF21, ErrorFeedback], ids=lambda m: m.__name__)
 def test_other_memories(memory: Any) -> None:
     run = simulate(Plan([Sync(what="gradients", codec=memory(LGreCo(TopK(0.2), every=3)))])).run(8)
@@ -471,6 +480,7 @@ def test_other_memories(memory: Any) -> None:
         torch.testing.assert_close(own, gradient_channels(run)[0].state.memory["mean"])
 
 
+@pytest.mark.slow
 def test_diana_takes_unbiased_choices() -> None:
     run = simulate(Plan([Sync(what="gradients", codec=DIANA(LGreCo(RandK(0.3), every=3)))])).run(8)
     assert torch.equal(stacked(run)[0], stacked(run)[2])
@@ -505,6 +515,7 @@ def test_ranks_may_change_and_warm_starts_stay() -> None:
 # ---------------------------------------------------------------------- resume, processes, refusals
 
 
+@pytest.mark.slow
 @each_codec
 def test_resume_is_exact(name: str) -> None:
     plan = plans.compressed_ddp(CODECS[name])
@@ -580,6 +591,7 @@ def test_refusals() -> None:
         simulate(plans.choco_sgd(Ring(), LGreCo(TopK(0.3)), 0.3), on_lost_peer="continue")
 
 
+@pytest.mark.slow
 def test_budgets_are_plain_data() -> None:
     budget = LGreCo(LowRank(4), every=100, alpha=1.2)
     assert eval(repr(budget), {"LGreCo": LGreCo, "LowRank": LowRank}) == budget

@@ -408,6 +408,7 @@ def test_randk_phases_are_spread() -> None:
     assert starts.double().mean().item() == pytest.approx(49.5, abs=3.0)
 
 
+@pytest.mark.slow
 def test_randk_error_is_omega_on_average() -> None:
     x, c = sample("heavy", (30,)), RandK(0.2)
     errors = [square(c.roundtrip(x, seed) - x) for seed in range(3000)]
@@ -487,6 +488,7 @@ def test_lowrank_warm_start_finds_the_best_approximation() -> None:
         assert state["q"].shape == (20, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["zero", "one"])
 def test_lowrank_warm_start_regains_lost_directions(first: str) -> None:
     state: dict[str, Tensor] = {}
@@ -530,6 +532,7 @@ def test_lowrank_tensors_of_a_message_do_not_mix() -> None:
     assert sizes == [9]
 
 
+@pytest.mark.slow
 def test_lowrank_residuals_telescope_on_the_mean() -> None:
     memory = ErrorFeedback(LowRank(1))
     x0 = torch.zeros(12, 10, dtype=torch.float64)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ from torch import Tensor
 from lightning_dopt.compress import DRIVE, E3M0, FP8, QSGD, Compressor, Int4, Int8, Natural, Sign, TernGrad, TopK
 from lightning_dopt.compress import _fused as fused
 from lightning_dopt.compress import _native as native
+from tests.support import tools
 from tests.support.full import FULL
 
 COMPRESSORS: list[Compressor] = [
@@ -69,6 +69,7 @@ def switches(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[], None], Calla
     return (lambda: monkeypatch.setenv("DOPT_COMPILE", "1")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("c", COMPRESSORS, ids=repr)
 def test_the_expressions_say_what_the_tiles_do(c: Compressor, switches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a compiler: whole tiles, a shorter one and a block that is not full."""
@@ -85,6 +86,7 @@ def test_the_expressions_say_what_the_tiles_do(c: Compressor, switches: Any, mon
     assert not isinstance(c, Natural) or set(used) == {"naturals", "add_powers"}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:DOPT_COMPILE")
 def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiler takes longer than most files of tests: all loops with ``FULL=1``."""
@@ -109,7 +111,8 @@ def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.Mo
     assert {loop.__name__ for loop in fused._compiled} == set().union(*loops.values())
 
 
-@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+@pytest.mark.slow
+@tools.needs_program("cc")
 def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     native.build()
     switches = (lambda: monkeypatch.delenv("DOPT_COMPILE")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))

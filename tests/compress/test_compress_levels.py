@@ -162,6 +162,7 @@ def test_qsgd_variance_is_attained_by_equal_elements(levels: int, b: int) -> Non
     assert mean_error(c, torch.full((b,), 0.3), 100) == pytest.approx(c.variance((b,)), rel=0.1)
 
 
+@pytest.mark.slow
 def test_qsgd_variance_with_many_levels() -> None:
     c = QSGD(16, block=64)
     assert c.variance((64,)) == 64 / (4 * 256)
@@ -198,6 +199,7 @@ def test_terngrad_by_hand() -> None:
     assert TernGrad(block=50).payload_bytes((101,)) == 12 + 21
 
 
+@pytest.mark.slow
 def test_terngrad_variance_is_exact() -> None:
     x = torch.randn(4096, generator=torch.Generator().manual_seed(3))
     omega = float(x.abs().max() * x.abs().sum()) / square(x) - 1
@@ -208,6 +210,7 @@ def test_terngrad_variance_is_exact() -> None:
     assert mean_error(TernGrad(block=101), worst, 300) == pytest.approx((math.sqrt(101) - 1) / 2, rel=0.03)
 
 
+@pytest.mark.slow
 def test_terngrad_clips_at_root_mean_squares() -> None:
     x = torch.ones(1000)
     x[0] = 100.0
@@ -295,6 +298,7 @@ def test_a_later_call_for_more_draws_anew() -> None:
     assert (few.int() - many[:10].int()).unique().numel() > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "c", [QSGD(2, block=16), TernGrad(16), Natural(), Int8(16, stochastic=True), E3M0(16, stochastic=True)], ids=repr
 )

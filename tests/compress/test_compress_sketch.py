@@ -111,6 +111,7 @@ def test_projection_error_hardly_varies() -> None:
     assert set(plain.tolist()) == {1.0, 49.0}
 
 
+@pytest.mark.slow
 def test_projection_variance_is_attained() -> None:
     x, c = gauss(1024), RandomProjection(0.2)
     assert c.variance((1024,)) == 1024 / 205 - 1

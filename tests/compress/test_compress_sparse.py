@@ -259,6 +259,7 @@ def test_composition_constants_multiply() -> None:
     assert Compose(TopK(0.5), Compose(TopK(0.5), BF16())).payload_bytes((1000,)) == 2 * 500 + 2 * 250 + 2 * 250
 
 
+@pytest.mark.slow
 def test_composition_scales_what_would_expand() -> None:
     """The mean is the values over ``1 + omega``, where the values alone would be added to by noise."""
     x = torch.ones(100)

@@ -72,6 +72,7 @@ def drift(x: Tensor, start: Tensor | None = None) -> float:
 # ---------------------------------------------------------------------- near or there: P3, the ring of 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gamma", "early", "late"),
     [(0.05, (3e-2, 0.3), (1e-3, 3e-2)), (0.1, (3e-3, 5e-2), (1e-5, 1e-3)), (0.2, (1e-5, 2e-3), (1e-10, 1e-6))],
@@ -86,12 +87,14 @@ def test_difference_converges_at_the_speed_of_gamma(
     assert drift(x) < 1e-12
 
 
+@pytest.mark.slow
 def test_too_large_a_gamma_diverges() -> None:
     x = mixing(Difference(TopK(0.1), 0.6)).run(100).stacked()
     assert spread(x) > 1e-1
     assert drift(x) < 1e-10  # even then
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("eta", "level"), [(0.1, 4.6e-3), (0.3, 4.9e-2)])
 def test_deep_squeeze_comes_near_as_eta_says(eta: float, level: float) -> None:
     x = mixing(DeepSqueeze(TopK(0.1), eta)).run(round(30 / eta)).stacked()
@@ -99,6 +102,7 @@ def test_deep_squeeze_comes_near_as_eta_says(eta: float, level: float) -> None:
     assert drift(x) < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bits", "level"), [(3, 0.13), (4, 3.7e-2), (6, 2.2e-3), (8, 1.4e-4), (12, 4.6e-7), (16, 2.1e-9)]
 )
@@ -112,6 +116,7 @@ def test_moniqua_comes_as_near_as_its_bits(bits: int, level: float) -> None:
     assert drift(x) < 1e-12
 
 
+@pytest.mark.slow
 def test_moniqua_with_too_small_a_theta_fails_and_says_so() -> None:
     with pytest.warns(
         UserWarning, match=r"MoniQua\(bits=8, theta=0.3\): a coordinate is 0.\d+ from a neighbor's, [^\n]*larger"
@@ -133,6 +138,7 @@ def test_moniqua_is_wrong_by_half_a_quantum_at_most(bits: int) -> None:
     assert torch.equal(heard, other)  # all receivers make the same number of it
 
 
+@pytest.mark.slow
 def test_naive_compression_loses_the_mean() -> None:
     """What the engine refuses: averages of compressed models, here beside the memories that make up for it."""
     x, codec = noise(), TopK(0.1)
@@ -158,6 +164,7 @@ def test_exact_messages_are_plain_gossip(memory: Memory, peers: Topology) -> Non
     torch.testing.assert_close(x, expected, rtol=0, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("memory", "rate", "peers", "codec"),
     combinations(
@@ -176,6 +183,7 @@ def test_any_compressor_over_any_graph_keeps_the_mean(
     assert spread(x) < 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [OnePeerExponential(), RandomPairs(seed=3), Complete(), Star()], ids=repr)
 @pytest.mark.parametrize(("bits", "floor"), [(8, 3e-2), (4, 0.4)])
 def test_moniqua_over_other_graphs(peers: Topology, bits: int, floor: float) -> None:
@@ -186,6 +194,7 @@ def test_moniqua_over_other_graphs(peers: Topology, bits: int, floor: float) -> 
     assert spread(x) ** 0.5 < floor
 
 
+@pytest.mark.slow
 def test_deep_squeeze_does_not_mind_a_changing_graph() -> None:
     levels = [
         spread(mixing(DeepSqueeze(TopK(0.1), 0.1), p).run(150).stacked())
@@ -194,12 +203,14 @@ def test_deep_squeeze_does_not_mind_a_changing_graph() -> None:
     assert all(level < 2e-2 for level in levels)
 
 
+@pytest.mark.slow
 def test_copies_by_edge_converge_over_a_changing_graph() -> None:
     sim = mixing(Difference(TopK(0.2), 0.3), OnePeerExponential())
     assert reaches(sim, noise().mean(0), 1e-4, 600)
     assert drift(sim.stacked()) < 1e-12
 
 
+@pytest.mark.slow
 def test_several_exchanges_are_as_many_rounds() -> None:
     for memory in (DeepSqueeze(TopK(0.2), 0.2), MoniQua(6, 8.0)):
         three = mixing(memory, combine=Repeated(3)).run(2).stacked()
@@ -287,15 +298,18 @@ def error(plan: Plan, steps: int) -> float:
     return float((x - BEST).square().sum() / (N * BEST.square().sum()))
 
 
+@pytest.mark.slow
 def test_choco_and_plain_gossip_stay_away_from_the_optimum() -> None:
     assert 5e-3 < error(plans.gossip(Ring(), order="awc"), 250) < 5e-2
     assert 5e-2 < error(plans.gossip(Ring(), Difference(TopK(0.2), 0.3)), 250) < 5e-1
 
 
+@pytest.mark.slow
 def test_beer_is_exact() -> None:
     assert reaches(PROBLEM.simulate(plans.beer(Ring(), TopK(0.2), 0.3), 0.05), BEST, 1e-3, 600)
 
 
+@pytest.mark.slow
 def test_cdproxsgt_finds_the_sparse_optimum_on_all_ranks() -> None:
     l1, wire = 0.3, Difference(TopK(0.2), 0.3)
     x = torch.zeros(D, dtype=torch.float64)
@@ -307,6 +321,7 @@ def test_cdproxsgt_finds_the_sparse_optimum_on_all_ranks() -> None:
     assert reaches(PROBLEM.simulate(Plan(syncs, [GradientTracking(), Prox(l1)]), 0.05), x, 1e-3, 900)
 
 
+@pytest.mark.slow
 def test_beer_is_its_recursion_and_tracks_the_sum() -> None:
     codec, gamma, lr = TopK(0.2), 0.3, 0.05
     mean_of = Ring().matrix(N).double()
@@ -327,6 +342,7 @@ def test_beer_is_its_recursion_and_tracks_the_sum() -> None:
         torch.testing.assert_close(tracked, seen, rtol=1e-12, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [Ring(), OnePeerExponential()], ids=repr)
 def test_memories_without_tracking_follow_the_mean_gradient(peers: Topology) -> None:
     """Mean of the ranks = mean of the steps: with equal curvatures that is centralized descent, whatever is lost on the way."""

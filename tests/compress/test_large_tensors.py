@@ -99,6 +99,7 @@ def test_a_large_scattered_piece_is_decoded_in_place_to_the_same_sum():
     assert torch.equal(packing.decode_sum(messages, torch.full((size,), torch.nan), 0), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_dgc_in_tiles_and_in_the_memory_of_the_gradients_follows_its_equations(nesterov):
     shapes = {"a": (600, 1000), "bias": (70_001,), "b": (500, 1000)}

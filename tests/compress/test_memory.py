@@ -163,6 +163,7 @@ def test_bad_bits_are_named(bits: int, allowed: str) -> None:
 # --- error feedback ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.05), Sign(block=64), RandK(0.1), Int4(stochastic=True)], ids=repr)
 def test_error_feedback_telescopes(codec: Compressor) -> None:
     memory = ErrorFeedback(codec)
@@ -190,6 +191,7 @@ def test_error_feedback_by_hand() -> None:
 # --- EF21 and EControl ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory", [EF21(TopK(0.1)), EControl(RandK(0.2), eta=0.05)], ids=repr)
 def test_estimate_is_the_mean_of_the_estimates(memory: Memory) -> None:
     states = [memory.state(torch.zeros(50, dtype=torch.float64)) for _ in range(4)]
@@ -266,6 +268,7 @@ def test_without_memory_the_largest_coordinate_diverges() -> None:
     assert three_workers(None, TopK(0.3), 20) == pytest.approx(start * (1 + 11 * 0.05 / 6) ** 20, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("memory", "steps"),
     [
@@ -280,10 +283,12 @@ def test_every_memory_converges_there(memory: Memory, steps: int) -> None:
     assert three_workers(memory, memory.codec, steps) < 1e-5
 
 
+@pytest.mark.slow
 def test_too_large_a_gain_diverges() -> None:
     assert 1e3 < three_workers(EControl(TopK(0.3), eta=1.0), TopK(0.3), 150) < float("inf")
 
 
+@pytest.mark.slow
 def test_only_shifts_are_exact_on_unequal_data() -> None:
     n, d, lr = 4, 10, 0.05
     h = [1 + 9 * torch.rand(d, generator=torch.Generator().manual_seed(i), dtype=torch.float64) for i in range(n)]
@@ -328,6 +333,7 @@ def test_difference_of_everything_is_plain_gossip() -> None:
         torch.testing.assert_close(torch.stack(xs), plain, atol=1e-13, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gamma", "low", "high"), [(0.05, 1e-3, 3e-2), (0.1, 1e-5, 1e-3), (0.2, 1e-10, 1e-6)])
 def test_largest_tenth_reaches_consensus(gamma: float, low: float, high: float) -> None:
     distance, drift = consensus(Difference(TopK(0.1), gamma=gamma), 200)
@@ -335,11 +341,13 @@ def test_largest_tenth_reaches_consensus(gamma: float, low: float, high: float) 
     assert drift < 1e-12
 
 
+@pytest.mark.slow
 def test_consensus_goes_on_and_too_large_a_step_does_not() -> None:
     assert consensus(Difference(TopK(0.1), gamma=0.2), 300)[0] < 1e-9
     assert consensus(Difference(TopK(0.1), gamma=0.4), 300)[0] > 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Sign(), RandK(0.2), Int4(block=8, stochastic=True)], ids=repr)
 def test_the_mean_is_preserved_whatever_the_compressor(codec: Compressor) -> None:
     distance, drift = consensus(Difference(codec, gamma=0.1), 150)

@@ -49,6 +49,7 @@ def ends(plan: Plan, n: int = 2) -> Tensor:
     return simulation.run(80).stacked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [DenseBelow(TopK(0.1), 100), LowRank(2)], ids=repr)
 @pytest.mark.parametrize("transport", ["auto", "two_phase"])
 @pytest.mark.parametrize("name", MEMORIES)

@@ -18,23 +18,24 @@ from lightning_dopt.sites.model import read_model
 from tests.contracts.hosted_callbacks import CELLS, fit
 from tests.contracts.hosted_loops import CONDITIONS, LOOPS, STEPS, lightning, loss_of
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
-from tests.support.full import FULL
+from tests.support.full import FULL, TURN
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.virtual_sites import files, records
 
-SLOW = [pytest.mark.trainer, pytest.mark.slow]
+SLOW = pytest.mark.slow
 REFUSED = [name for name, cell in CELLS.items() if cell.refusal]
+ACCEPTED = [name for name in CELLS if name not in REFUSED]
 
 
-def cells(names):
-    """Each name in every condition: one of them on the mock GPU, and the others on the CPU. With ``FULL=1`` all on both."""
-    for index, name in enumerate(names):
-        for turn, condition in enumerate(CONDITIONS):
+def cells(names, conditions):
+    """Each name in these conditions, and a third of the cells on the mock GPU. With ``FULL=1`` all conditions on both devices."""
+    for index, name in enumerate(names, TURN):
+        for turn, condition in enumerate(CONDITIONS if FULL else conditions):
             on_device = turn == index % len(CONDITIONS)
             if FULL or not on_device:
                 yield pytest.param(name, condition, "cpu", marks=SLOW)
             if FULL or on_device:
-                yield pytest.param(name, condition, DEVICE, marks=[*SLOW, *MARKS])
+                yield pytest.param(name, condition, DEVICE, marks=[SLOW, *MARKS])
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +82,8 @@ def on_fixed_ranks(tmp_path_factory):
     return cache(lambda name: ddp(partial(fit, name, device="cpu"), tmp_path_factory.mktemp("fixed"))[0])
 
 
-@pytest.mark.parametrize(("loop", "condition", "device"), list(cells(LOOPS)))
+@pytest.mark.slow
+@pytest.mark.parametrize(("loop", "condition", "device"), list(cells(LOOPS, CONDITIONS)))
 def test_a_loop_trains_as_under_ddp(run_hosted, under_ddp, loop, condition, device):
     if loop == "transformers":
         pytest.importorskip("transformers.trainer")
@@ -97,7 +99,8 @@ def test_a_loop_trains_as_under_ddp(run_hosted, under_ddp, loop, condition, devi
     assert untrained - loss_of(first.weights) > 0.75 * (untrained - loss_of(under_ddp.weights)) > 0.5
 
 
-@pytest.mark.parametrize(("name", "condition", "device"), list(cells(name for name in CELLS if name not in REFUSED)))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "condition", "device"), list(cells(ACCEPTED, ["restarted"])))
 def test_a_callback_shows_what_it_shows_on_fixed_ranks(run_hosted, on_fixed_ranks, name, condition, device):
     cell = CELLS[name]
     fixed = on_fixed_ranks(name)
@@ -110,6 +113,7 @@ def test_a_callback_shows_what_it_shows_on_fixed_ranks(run_hosted, on_fixed_rank
         assert cell.says in outcome.said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=SLOW) for name in REFUSED])
 def test_a_callback_that_needs_fixed_ranks_is_refused_in_one_line_before_step_1(tmp_path, name):
     for outcome in hosted(partial(fit, name, device="cpu"), tmp_path):

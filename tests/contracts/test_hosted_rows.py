@@ -12,16 +12,16 @@ from tests.contracts import promises
 from tests.contracts.page import ROWS
 from tests.contracts.subjects import Subject
 from tests.contracts.table import Run, flat
-from tests.support.full import FULL
+from tests.support.full import FULL, TURN
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.trainer_tools import trainer
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 OTHER_STEPS = {"accumulated": range(3, 5), "accumulation_scheduler": range(8, 12)}
 """An epoch may end within a step, and a new accumulation reaches the calendar two rounds later. DDP takes 4 and 8 steps."""
 ALWAYS = {*OTHER_STEPS, "resumed", "stochastic_weight_averaging", "teacher"}
 _ORDINARY = [name for name, row in ROWS.items() if row.ddp and row.chapter != promises.CHAPTER]
-NAMES = [name for index, name in enumerate(_ORDINARY) if FULL or name in ALWAYS or index % 2]
+NAMES = [name for index, name in enumerate(_ORDINARY, TURN) if FULL or name in ALWAYS or index % 2]
 
 
 class OnMachine(Run):

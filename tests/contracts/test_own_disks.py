@@ -25,7 +25,7 @@ from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, sgd, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 STEPS = 11
 STRATEGIES = {

@@ -15,7 +15,7 @@ from tests.contracts.promises import ScheduleFree
 from tests.contracts.table import flat
 from tests.support.trainer_tools import Regressor, quiet, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 RANKS = 4
 LAYOUTS = {
     "replicas": lambda plan: dopt.ReplicaStrategy(plan=plan),

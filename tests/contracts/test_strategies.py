@@ -18,7 +18,7 @@ from tests.contracts.exceptions import is_refused_by_lightning, refusal, warning
 from tests.contracts.page import PAGE, ROWS, page
 from tests.contracts.subjects import EXACT, SUBJECTS
 from tests.contracts.table import Run, flat
-from tests.support.full import FULL
+from tests.support.full import FULL, TURN
 from tests.support.trainer_tools import quiet
 
 PACKAGE = str(Path(dopt.__file__).parent)
@@ -27,14 +27,15 @@ LAYOUTS = ("diloco", "pipeline", "sharded", "zeroth_order")
 
 
 def cells():
-    """Each row with an exact mean and two more strategies in turn, and with those that warn; with ``FULL=1`` with all."""
-    others = [name for name in SUBJECTS if name != EXACT]
-    for k, (row, entry) in enumerate(ROWS.items()):
-        turn = {EXACT, others[2 * k % len(others)], others[(2 * k + 1) % len(others)]}
+    """Each row with an exact mean, ``slow_link``, two more strategies in turn, and those that warn; with ``FULL=1`` with all."""
+    always = {EXACT, "slow_link"}
+    others = [name for name in SUBJECTS if name not in always]
+    for k, (row, entry) in enumerate(ROWS.items(), TURN):
+        turn = {*always, others[2 * k % len(others)], others[(2 * k + 1) % len(others)]}
         for name, subject in SUBJECTS.items():
             chosen = FULL or name in turn or (entry.chapter == promises.CHAPTER and name in LAYOUTS)
             if chosen or warning(row, subject) is not None:
-                yield row, name
+                yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
 
 
 def measured(row, subject, rank, folder):
@@ -80,7 +81,7 @@ def without_floats(seen):
     return {key: value for key, value in seen.items() if not isinstance(value, float)}
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("row", "name"), list(cells()))
 def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
     subject = SUBJECTS[name]
@@ -116,5 +117,6 @@ def test_every_registered_strategy_is_under_the_contract():
     assert {name.removesuffix("_notebook") for name in ours} <= {subject.name for subject in SUBJECTS.values()}
 
 
+@pytest.mark.slow
 def test_the_page_is_made_from_the_table():
     assert PAGE.read_text() == page(), "run: python -m tests.contracts.page"

@@ -22,10 +22,11 @@ from lightning_dopt.comm import outside
 from lightning_dopt.strategies.base import consensus
 from lightning_dopt_command import slow
 from tests.contracts.subjects import with_attention, with_experts
+from tests.support import tools
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, quiet, regression, sgd, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def wide():
@@ -198,10 +199,10 @@ def count_on_this_node():
     Path("counts.json").write_text(json.dumps(counts))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(slow.missing() is not None, reason=str(slow.missing()))
 def test_the_total_is_what_the_interface_has_sent(tmp_path):
+    if reason := slow.missing():
+        tools.missing(reason)
     program = f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r}); import {__name__} as t; t.count_on_this_node()"
     command = [
         *slow.COMMAND,

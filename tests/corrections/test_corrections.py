@@ -103,6 +103,7 @@ EXACT: dict[str, tuple[Callable[[], Plan], float | Optimizer]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT)
 def test_exact_under_heterogeneous_data(name: str) -> None:
     make, optimizer = EXACT[name]
@@ -110,6 +111,7 @@ def test_exact_under_heterogeneous_data(name: str) -> None:
     assert reaches(p1().simulate(make(), optimizer), 3.0, *((1e-3, 1500) if adaptive else (1e-5, 1000)))
 
 
+@pytest.mark.slow
 def test_without_correction_adam_tends_to_another_point() -> None:
     """Steps of one length are in balance wherever as many minimisers are above as below: here from 2 on."""
     sim = p1().simulate(mixed(), adam(0.01)).run(500)
@@ -117,11 +119,13 @@ def test_without_correction_adam_tends_to_another_point() -> None:
         assert float(sim.run(100).stacked().mean()) == pytest.approx(2.0, abs=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.1, 0.2, 0.3, 0.4])
 def test_tracking_is_stable_at_large_steps(lr: float) -> None:
     assert reaches(p1().simulate(tracked(), lr), 3.0, 1e-9, 600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lr", "converges"), [(0.08, True), (0.09, False)])
 def test_diging_is_stable_up_to_its_published_step(lr: float, converges: bool) -> None:
     sim = p1().simulate(tracked(form="semi", order="awc"), lr)
@@ -178,6 +182,7 @@ def test_exact_diffusion_by_its_recursion_and_d2() -> None:
             torch.testing.assert_close(sim.run(1).stacked(), x, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_drop_of_the_learning_rate_does_not_disturb_exact_diffusion() -> None:
     sim = p1().simulate(mixed(ExactDiffusion(), Lazy(Ring())), 0.1).run(400)
     before = error(sim, 3.0)
@@ -213,10 +218,12 @@ def test_over_the_complete_graph_the_mean_is_centralized(plan: Plan) -> None:
 SHARES = [0.1, 0.2, 0.3, 0.4]
 
 
+@pytest.mark.slow
 def test_weighted_mixing_has_the_published_limit() -> None:
     assert tends_to(mixed(None, NodeWeighted(Ring(), SHARES)), 0.05, 3.205329, 3.083911, 3.283438, 3.431755)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["tracking", "exact diffusion", "EXTRA"])
 def test_corrections_are_exact_for_the_weighted_loss(order: str) -> None:
     peers = NodeWeighted(Ring(), SHARES)
@@ -238,6 +245,7 @@ def test_corrections_are_exact_for_the_weighted_loss(order: str) -> None:
 DIGRAPH = Directed([[1, 2], [2], [3], [4, 0], [0]], "push")
 
 
+@pytest.mark.slow
 def test_push_sum_ends_in_the_plain_mean() -> None:
     problem = Quadratics(torch.zeros(5, 2, 2), torch.arange(10.0).view(5, 2))
     sim = problem.simulate(mixed(None, DIGRAPH, combine=PushSum()), 0.1, problem.c).run(300)
@@ -248,6 +256,7 @@ def test_push_sum_ends_in_the_plain_mean() -> None:
     assert sim.bytes[0] == 300 * 2 * (2 * 8 + 8)
 
 
+@pytest.mark.slow
 def test_push_sum_and_push_diging_on_the_digraph() -> None:
     problem = Quadratics.scalar([1, 2, 3, 4, 5], [1, 2, 3, 4, 5])
     plain = problem.simulate(mixed(None, DIGRAPH, combine=PushSum()), 0.02).run(300)
@@ -260,10 +269,12 @@ def test_push_sum_and_push_diging_on_the_digraph() -> None:
 # ---------------------------------------------------------------------- momentum
 
 
+@pytest.mark.slow
 def test_local_momentum_multiplies_the_bias() -> None:
     assert tends_to(mixed(), sgd(0.05, 0.9), 2.915493, 2.281690, 3.225352, 3.211268)
 
 
+@pytest.mark.slow
 def test_mixed_momentum() -> None:
     assert tends_to(plans.dmsgd(Ring(), True, 0.9), 0.05, 2.975161, 2.958699, 2.998721, 3.027820)
     problem, lr, beta = p1(), 0.05, 0.8
@@ -279,6 +290,7 @@ def test_mixed_momentum() -> None:
 DSGD = (2.972487, 2.900523, 3.020278, 3.041408)
 
 
+@pytest.mark.slow
 def test_quasi_global_momentum_keeps_the_bias_of_plain_sgd() -> None:
     plan = mixed(QuasiGlobalMomentum(0.9))
     assert tends_to(plan, sgd(0.05, 0.9), *DSGD)
@@ -296,6 +308,7 @@ def test_quasi_global_momentum_by_its_recursion() -> None:
         torch.testing.assert_close(sim.run(1).stacked(), x, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_decentlam_is_heavy_ball_on_the_mixed_step() -> None:
     plan = mixed(None, None, signal="value", outer=outer.HeavyBall(1.0, 0.9))
     problem, lr = p1(), 0.05
@@ -311,6 +324,7 @@ def test_decentlam_is_heavy_ball_on_the_mixed_step() -> None:
 # ---------------------------------------------------------------------- prox and SAM
 
 
+@pytest.mark.slow
 def test_the_prox_is_soft_thresholding() -> None:
     problem = Quadratics(torch.eye(3).expand(2, 3, 3), torch.tensor([[2.0, -0.3, -2.0]] * 2))
     sim = problem.simulate(mixed(Prox(0.5), Complete()), 0.1).run(400)
@@ -318,6 +332,7 @@ def test_the_prox_is_soft_thresholding() -> None:
     assert float(sim.stacked()[0, 1]) == 0.0
 
 
+@pytest.mark.slow
 def test_dproxsgt_finds_the_sparse_optimum_on_every_rank() -> None:
     rng = torch.Generator().manual_seed(3)
     roots = torch.randn(4, 12, 20, generator=rng).double() / 12**0.5
@@ -410,6 +425,7 @@ def test_what_cannot_work_is_refused_in_one_line(case: str) -> None:
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_d2_diverges_where_it_is_refused() -> None:
     """The bound on the eigenvalues is not caution: without it the recursion runs away."""
 
@@ -425,6 +441,7 @@ def test_d2_diverges_where_it_is_refused() -> None:
 # ---------------------------------------------------------------------- fading gains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.1, 0.0])
 def test_noise_and_a_fading_gain_leave_the_saddle(noise: float) -> None:
     """``f_i = x^2 / 2 + s_i x + y^4 / 4 - y^2 / 2``: a saddle at the origin, minima at (0, 1) and (0, -1)."""

@@ -48,6 +48,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_it_trains_or_is_refused(method: str) -> None:
     """Four ranks with noisy gradients towards 1."""

@@ -42,6 +42,7 @@ def moments(simulation: Simulation, rounds: int, h: int) -> tuple[float, float]:
     return float(samples.mean()), float(samples.var())
 
 
+@pytest.mark.slow
 def test_one_rank_samples_its_own_posterior() -> None:
     one = Simulation(
         Plan([Sync()], [Langevin(0.5)]), 1, lambda rank: {"x": torch.zeros(D, dtype=torch.float64)}, backward, sgd(LR)
@@ -76,6 +77,7 @@ def test_with_exact_gaussians_every_rank_pulls_the_same_way() -> None:
         torch.testing.assert_close(replica["x"].grad, TOTAL * (x - MEAN), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_long_visits_bias_chains_without_conducive_gradients_and_do_not_with_them() -> None:
     """100 steps a visit: without, chains forget where they came from and spread over the ranks' own means."""
     without = chains(plans.fsgld(100, 0)).run(200)
@@ -94,6 +96,7 @@ def test_long_visits_bias_chains_without_conducive_gradients_and_do_not_with_the
     assert var == pytest.approx(variance(TOTAL), rel=0.03)
 
 
+@pytest.mark.slow
 def test_what_is_fitted_sums_to_zero_and_is_the_gaussian_of_the_data() -> None:
     sim = chains(plans.fsgld(20, 600)).run(600)
     states = [engine.corrections[1].state() for engine in sim.engines]
@@ -105,6 +108,7 @@ def test_what_is_fitted_sums_to_zero_and_is_the_gaussian_of_the_data() -> None:
     assert sim.bytes == [2 * 2 * (N - 1) * 8 * D // N] * N
 
 
+@pytest.mark.slow
 def test_chains_travel_whole_and_a_run_resumed_is_the_same() -> None:
     plan = plans.fsgld(3, 6)
     for stop in (4, 6, 10):

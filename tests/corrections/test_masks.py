@@ -58,6 +58,7 @@ EVERYWHERE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERYWHERE)
 def test_a_mask_of_everything_is_the_plain_method(name: str) -> None:
     plan = EVERYWHERE[name]
@@ -134,6 +135,7 @@ def test_a_new_choice_is_the_same_everywhere_and_leaves_replicas_equal_outside(c
     assert all(not torch.equal(r["scale"].detach(), mosaic(0)["scale"]) for r in sim.replicas)
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_from_its_state() -> None:
     for plan in (refreshed(Int8()), masked(plans.compressed_ddp(Int8()), NeuronMask(0.3))):
         whole, first = (mosaic_simulation(plan, 3, torch_sgd).run(k) for k in (13, 7))

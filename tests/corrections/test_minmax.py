@@ -98,6 +98,7 @@ def naive(problem: Saddle, codec: Compressor, steps: int, rate: float) -> Tensor
     return z
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [RandK(0.25), TopK(0.25)], ids=repr)
 def test_compressed_differences_reach_the_saddle_point_where_naive_compression_does_not(codec: Compressor) -> None:
     """MASHA1 and MASHA2 against compressed extragradient steps."""
@@ -107,6 +108,7 @@ def test_compressed_differences_reach_the_saddle_point_where_naive_compression_d
     assert problem.error(naive(problem, codec, 200, 0.1)) > 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.1), QSGD(1, 64)], ids=repr)
 def test_compressed_descent_ascent_stalls_where_every_rank_has_errors_of_its_own(codec: Compressor) -> None:
     problem, plan = Saddle(), Plan([Sync(what="gradients", codec=codec)], [Ascend("y")])
@@ -114,6 +116,7 @@ def test_compressed_descent_ascent_stalls_where_every_rank_has_errors_of_its_own
     assert min(problem.error(point(sim.run(1))) for _ in range(20)) > 0.05
 
 
+@pytest.mark.slow
 def test_positions_that_all_ranks_share_compress_the_mean_and_do_not_stall() -> None:
     """``mean C(F_i) = C(mean F_i)`` vanishes at the saddle point, however unequal the ranks are; it only takes longer."""
     problem, plan = Saddle(), Plan([Sync(what="gradients", codec=RandK(0.5))], [Ascend("y")])
@@ -141,6 +144,7 @@ def written_out(problem: Saddle, codec: Compressor, refresh: float, seed: int, s
     return z
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "refresh"), [(TopK(0.1), 0.1), (Identity(), 0.3), (TopK(0.3), 1.0)], ids=repr)
 def test_it_is_the_published_recursion(codec: Compressor, refresh: float) -> None:
     problem = Saddle()
@@ -152,6 +156,7 @@ def test_it_is_the_published_recursion(codec: Compressor, refresh: float) -> Non
         torch.testing.assert_close(point(sim), written_out(problem, codec, refresh, 5, 60), rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_refresh_in_every_step_is_the_extragradient_method() -> None:
     problem = Saddle()
     sim = problem.simulate(plans.masha(Identity(), 1.0, "y")).run(80)
@@ -161,12 +166,14 @@ def test_a_refresh_in_every_step_is_the_extragradient_method() -> None:
     torch.testing.assert_close(point(sim), z, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_equal_data_are_one_worker() -> None:
     problem, plan = Saddle(equal=True), plans.masha(TopK(0.2), 0.2, "y", seed=1)
     many, one = problem.simulate(plan).run(50), problem.simulate(plan, n=1).run(50)
     torch.testing.assert_close(point(many), point(one), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [RandK(0.1), TopK(0.1), Int8()], ids=repr)
 def test_bytes_are_exact_and_vary_by_step(codec: Compressor) -> None:
     """Forecasts know the coin: dense messages at its steps and at step 1 beside the compressed ones of every step."""
@@ -187,6 +194,7 @@ def test_bytes_are_exact_and_vary_by_step(codec: Compressor) -> None:
     assert told.rounds == {"reference": len(heads), "gradients": steps}
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_from_its_state() -> None:
     problem, plan = Saddle(), plans.masha(TopK(0.2), 0.3, "y", seed=2)
     whole, first = problem.simulate(plan).run(30), problem.simulate(plan).run(17)
@@ -199,6 +207,7 @@ def test_a_run_goes_on_from_its_state() -> None:
     assert torch.equal(point(second.run(13)), point(whole))
 
 
+@pytest.mark.slow
 def test_minimising_alone_needs_no_ascent_and_finds_the_minimum() -> None:
     problem = p2()
     assert reaches(problem.simulate(plans.masha(RandK(0.4), 0.4), 0.1), problem.optimum(), 1e-5, 400)

@@ -31,6 +31,7 @@ def test_regularization_on_a_quadratic_adds_the_hessian_times_the_gradient(eps):
     torch.testing.assert_close(step(Sync(what="reference")), own.mean(0) + 0.2 * problem.A.mean(0) @ own.mean(0))
 
 
+@pytest.mark.slow
 def test_variance_reduction_with_full_batches_is_the_gradient():
     reduced = p2().simulate(plans.robust_tracking(variance_reduction=0.1), 0.05).run(10)
     torch.testing.assert_close(reduced.stacked(), p2().simulate(plans.robust_tracking(), 0.05).run(10).stacked())
@@ -120,7 +121,7 @@ RESUMED = [
 ]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_under_a_trainer_on_two_ranks(tmp_path):
     def fit(strategy, module, steps=4, path=None, callbacks=(), **options):
         torch.manual_seed(3)

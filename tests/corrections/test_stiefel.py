@@ -140,6 +140,7 @@ def riemannian(x: Tensor) -> Tensor:
     return torch.stack([tangent(x[i], pca_gradient(i, x[i])) for i in range(N)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_drcgd_is_the_recursion_of_the_paper(rounds: int) -> None:
     lr, x = 0.05, START.expand(N, D, R)
@@ -154,6 +155,7 @@ def test_drcgd_is_the_recursion_of_the_paper(rounds: int) -> None:
         torch.testing.assert_close(sim.run(1).stacked("w"), x, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_riemannian_tracking_is_its_recursion() -> None:
     lr, x = 0.1, START.expand(N, D, R)
     g = y = riemannian(x)
@@ -165,11 +167,13 @@ def test_riemannian_tracking_is_its_recursion() -> None:
         torch.testing.assert_close(sim.run(1).stacked("w"), x, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_wide_matrices_are_tall_ones_lying_down() -> None:
     tall, wide = pca(drcgd(), 0.05).run(20), pca(drcgd(), 0.05, wide=True).run(20)
     torch.testing.assert_close(wide.stacked("w").mT, tall.stacked("w"), rtol=0, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan",
     [tracking("awc", "semi"), tracking("atc", "semi"), tracking("atc", "atc")],
@@ -181,6 +185,7 @@ def test_riemannian_tracking_is_exact(plan: Plan) -> None:
     assert distance < 1e-22
 
 
+@pytest.mark.slow
 def test_without_tracking_a_neighborhood_is_reached() -> None:
     def falling(step: int) -> float:
         return 0.3 / step**0.5
@@ -218,6 +223,7 @@ def test_every_rank_is_feasible_after_every_step(sync: Sync) -> None:
     assert float((spread - START).abs().max()) > 0.1  # it does move
 
 
+@pytest.mark.slow
 def test_only_matching_parameters_are_held() -> None:
     def backward(rank: int, p: dict[str, Tensor], step: int) -> None:
         for t in p.values():
@@ -233,6 +239,7 @@ def test_only_matching_parameters_are_held() -> None:
     torch.testing.assert_close(sim.stacked("bias"), torch.ones(4, 4).double(), rtol=0, atol=1e-2)
 
 
+@pytest.mark.slow
 def test_float32_stays_near() -> None:
     backward = lambda rank, p, step: setattr(p["w"], "grad", pca_gradient(rank, p["w"].detach().double()).float())  # noqa: E731
     sim = Simulation(
@@ -244,6 +251,7 @@ def test_float32_stays_near() -> None:
 DELAYED = Plan([Sync(when=Every(3), topology=Ring(), apply=Delay(2))], [Stiefel("w")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", [drcgd(), tracking(), DELAYED], ids=["drcgd", "tracking", "delay"])
 def test_resume_is_exact(plan: Plan) -> None:
     whole, first, second = pca(plan, 0.05).run(10), pca(plan, 0.05).run(4), pca(plan, 0.05)

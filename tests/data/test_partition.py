@@ -62,6 +62,7 @@ def test_large_alpha_gives_even_mixes_and_small_alpha_one_owner_per_class():
     assert sum(owners) <= 10 + 3  # ten classes with one owner each, and at most one gift per empty worker
 
 
+@pytest.mark.slow
 def test_dirichlet_shares_have_the_variance_of_the_distribution():
     # one class, two workers: the share is Beta(a, a), with variance 1 / (4 (2 a + 1)) = 1 / 8
     labels = torch.zeros(400, dtype=torch.int64)
@@ -195,7 +196,7 @@ def read(path):
     return [[int(i) for i in line.split()] for line in path.read_text().splitlines()]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("injection", [True, False])
 @pytest.mark.parametrize("partition", ["iid", "dirichlet", "contiguous"])
 def test_ranks_train_on_disjoint_samples_with_equal_lengths(tmp_path, partition, injection):

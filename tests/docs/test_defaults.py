@@ -12,6 +12,7 @@ from benchmarks.defaults.catalog import BENCHMARKS, Benchmark
 from lightning_dopt.outer import BoundedNesterov
 
 
+@pytest.mark.slow
 def test_the_tables_were_measured_with_the_present_default():
     record = tables.stored("defaults")
     changed = fingerprint.differences(record["fingerprint"], fingerprint.take())
@@ -19,6 +20,7 @@ def test_the_tables_were_measured_with_the_present_default():
     assert record["benchmarks"] == dict.fromkeys(BENCHMARKS, command.MEASURED), "let `make tables` finish"
 
 
+@pytest.mark.slow
 def test_a_change_of_the_code_is_noticed(monkeypatch):
     monkeypatch.setattr(BoundedNesterov, "takes_own_steps", lambda *_: False)
     changed = fingerprint.differences(tables.stored("defaults")["fingerprint"], fingerprint.take())

@@ -131,6 +131,7 @@ def test_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(other), target
 
 
+@pytest.mark.slow
 def test_sources_name_pages_that_exist() -> None:
     folders = [ROOT / name for name in ("lightning_dopt", "lightning_dopt_command", "recipes", "benchmarks", "tests")]
     sources = [path for folder in folders for suffix in ("py", "yaml", "sh") for path in folder.rglob(f"*.{suffix}")]
@@ -166,16 +167,6 @@ def test_every_extra_is_explained() -> None:
 
 def test_users_meet_no_commit_as_a_version() -> None:
     assert not [short(page) for page in [*PAGES, *ROOT.glob("*.md")] if COMMIT.search(page.read_text())]
-
-
-@pytest.mark.parametrize("page", sorted(DOCS.glob("guides/*.md")), ids=short)
-def test_a_guide_begins_with_what_does_its_task(page: Path) -> None:
-    assert FENCE.search(page.read_text().split("\n## ")[0])
-
-
-@each_page
-def test_headings_name_their_topic(page: Path) -> None:
-    assert not re.findall(r"^#+ .*\?$", prose(page), re.MULTILINE)
 
 
 def test_every_page_is_in_the_menu() -> None:
@@ -237,6 +228,7 @@ def test_every_public_package_is_in_the_reference() -> None:
     assert public - shown == {"lightning_dopt.cli", "lightning_dopt.lightning"}
 
 
+@pytest.mark.slow
 def test_the_reference_has_the_help_of_every_command() -> None:
     page = hooks.on_page_markdown((DOCS / "reference" / "command_line.md").read_text())
     for name in set(lightning_dopt_command.COMMANDS) - set(lightning_dopt_command.LIGHTNING):

@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 VARIABLE = re.compile(r"\.\.\.|\d+|HOST:PORT")
 
@@ -15,6 +17,7 @@ def strings_of_the_package():
                 yield node.value
 
 
+@pytest.mark.slow
 def test_troubleshooting_quotes_messages_that_exist():
     sources = "\n".join(path.read_text() for path in ROOT.glob("lightning_dopt*/**/*.py"))
     ranges = [f"dopt::{name}" for name in re.findall(r'\bphase\("(\w+)"\)', sources)]

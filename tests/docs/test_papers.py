@@ -31,6 +31,7 @@ def short(paper):
     return paper.name.removeprefix("lightning_dopt.")
 
 
+@pytest.mark.slow
 def test_the_page_is_not_stale():
     assert papers.PAGE.read_text(encoding="utf-8") == papers.page(), "run python -m tests.docs.papers"
 
@@ -119,7 +120,7 @@ def calls(command, thing):
     return mark.exists()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("paper", FITS if FULL else [paper for paper in FITS if "clients" in paper.command], ids=short)
 def test_the_command_trains_with_the_method(paper, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -127,7 +128,7 @@ def test_the_command_trains_with_the_method(paper, tmp_path, monkeypatch):
     assert calls(paper.command, paper.thing()) or preset
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_command_with_another_method_is_noticed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert not calls("dopt fit -c vision/mlp --trainer.strategy fedavg", plans.qsr)

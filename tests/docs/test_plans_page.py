@@ -107,6 +107,7 @@ def test_vectors_of_the_table(name: str) -> None:
     assert int(said) * (2 if per_neighbor else 1) == round(kept)  # of rank 0, the root of a tree
 
 
+@pytest.mark.slow
 @each_method
 def test_exactness_of_the_table(name: str) -> None:
     width = 64 if name in COARSE else 1  # so that compressors have something to leave out

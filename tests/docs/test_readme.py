@@ -21,7 +21,7 @@ def blocks(language: str) -> list[str]:
 ENVIRONMENT = {k: v for k, v in os.environ.items() if k not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_example_trains_without_a_warning_of_the_package(tmp_path: Path) -> None:
     (example,) = blocks("python")

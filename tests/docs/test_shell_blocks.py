@@ -187,7 +187,7 @@ def marked(page):
     return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads + [SPLIT_MODELS] * splits)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", [marked(page) for page in PAGES])
 def test_blocks_run_as_typed(page, tmp_path, monkeypatch):

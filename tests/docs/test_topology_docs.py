@@ -25,6 +25,7 @@ def test_the_table_has_a_row_per_name_and_a_cell_per_size() -> None:
     assert rows["base_graph"] == ["1 / 1 / exact in 2", "1 / 0.75 / exact in 4"]
 
 
+@pytest.mark.slow
 def test_the_page_is_filled() -> None:
     page = (DOCS / "reference" / "topologies.md").read_text()
     assert page.count(hooks.TABLE) == page.count(hooks.PICTURES) == 1
@@ -36,6 +37,7 @@ def test_the_page_is_filled() -> None:
     assert "python no-run" not in hooks.on_page_markdown("```python no-run\npass\n```\n")
 
 
+@pytest.mark.slow
 def test_pictures_are_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("matplotlib")
     monkeypatch.setattr(hooks, "names", lambda: ["ring", "hypercube", "alternating_ring"])

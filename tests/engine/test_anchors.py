@@ -33,6 +33,7 @@ def simulated(plan: Plan, offload: bool, steps: int, dtype: torch.dtype = torch.
     return Simulation(plan, 4, start, mosaic_backward, adam, offload=offload).run(steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", WITH_ANCHOR)
 def test_offloaded_anchors_change_no_bit(name: str, dtype: torch.dtype) -> None:
@@ -44,6 +45,7 @@ def test_offloaded_anchors_change_no_bit(name: str, dtype: torch.dtype) -> None:
     assert all(torch.equal(here.stacked(key), there.stacked(key)) for key in SHAPES)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_goes_on_with_and_without_offloading() -> None:
     whole = simulated(plans.streaming_diloco(4, 3, 2), False, 14)
     first = simulated(plans.streaming_diloco(4, 3, 2), False, 9)

@@ -73,6 +73,7 @@ def simulation(plan, n=2, dtype=torch.float32):
     return run, lambda: sum(float((run.stacked(name).float().mean(0) - target[name]).square().sum()) for name in "ab")
 
 
+@pytest.mark.slow
 def test_bfloat16_weights_learn_in_one_bit_what_they_learn_under_ddp():
     def learned(plan):
         run, loss = simulation(plan, dtype=torch.bfloat16)

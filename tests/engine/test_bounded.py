@@ -32,6 +32,7 @@ def every(steps, outer, **options):
     return dopt.Plan([dopt.Sync(dopt.Every(steps), outer=outer, **{"isotropic": True} | options)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["other", "head"])
 def test_it_equals_the_rule_by_hand(role):
     live = [TARGETS[0, 0] * 0 for _ in range(2)]
@@ -59,6 +60,7 @@ def test_it_equals_the_rule_by_hand(role):
     torch.testing.assert_close(run.stacked("w")[1], shared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.01, 0.5])
 def test_a_table_takes_a_multiple_of_the_mean_change_and_other_tensors_keep_their_momentum(lr):
     def trained(outer, **options):
@@ -71,6 +73,7 @@ def test_a_table_takes_a_multiple_of_the_mean_change_and_other_tensors_keep_thei
         assert torch.equal(ours.stacked(name), without_tables.stacked(name))
 
 
+@pytest.mark.slow
 def test_a_table_has_no_momentum_where_the_ranks_of_a_site_divide_it():
     def weights(within):
         rule = BoundedNesterov(roles={"x": "table"})
@@ -86,6 +89,7 @@ class Muon(torch.optim.SGD):
     """As the many copies of the first implementation, it has no option of its own."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "n", "steps", "codec", "lr"),
     [
@@ -166,6 +170,7 @@ def test_the_sgd_of_bitsandbytes_is_no_adam():
     assert inner_kind([optim.AdamW8bit(weights)]) == "adam"
 
 
+@pytest.mark.slow
 def test_the_ranks_of_a_site_divide_the_matrices_and_get_the_same_result(monkeypatch):
     def run():
         seen.clear()
@@ -199,6 +204,7 @@ def test_a_run_of_format_4_keeps_its_rule_through_two_resumes(options, lr):
         assert {runner.sync.outer for runner in run.engines[0].runners} == {ScaledNesterov(lr)}
 
 
+@pytest.mark.slow
 def test_dopt_describe_prints_the_syncs_that_run():
     text = describe(["slow_link", "-n", "2"]).partition("A run begins")[2]
     runners = simulation(dopt.plans.slow_link(), names="wxyz").engines[0].runners

@@ -90,6 +90,7 @@ def test_what_sends_everything_is_dense(codec: Compressor, memory: type[ErrorFee
             close(state["residual"], torch.zeros(30, dtype=torch.float64), 1e-5 if isinstance(codec, TopK) else 1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "codec", [Identity(), TopK(0.1), RandK(0.2), Sign(), Int8(), Int4(), BF16(), FP16(), LowRank(1, 1.0)], ids=repr
 )
@@ -103,6 +104,7 @@ def test_nothing_is_lost_with_error_feedback(codec: Compressor) -> None:
     close(applied + left.view(5, 6), raw, 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.1), RandK(0.2), Sign(), LowRank(1, 1.0)], ids=repr)
 def test_shared_estimates_are_the_mean_of_the_own_ones(codec: Compressor) -> None:
     """EF21: the gradient applied is the mean of all ranks' estimates, bit-equal on all ranks."""
@@ -130,6 +132,7 @@ def test_ranks_round_independently_and_choose_entries_together() -> None:
     assert int((a.abs() < 1e-12).sum()) == 9
 
 
+@pytest.mark.slow
 def test_decay_forgets_the_residual() -> None:
     codec = ErrorFeedback(TopK(0.1), decay=0.5)
     sim, raw, applied = Matrices(4).run(codec, 30)
@@ -177,21 +180,25 @@ REPAIRED: list[Codec] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", REPAIRED, ids=repr)
 def test_every_memory_converges(codec: Codec) -> None:
     blind = isinstance(as_compressor(codec)[0], RandK)  # each entry waits for three steps: a smaller rate is needed
     assert oracle(codec, 250, 0.015 if blind else 0.05) < 0.1
 
 
+@pytest.mark.slow
 def test_econtrol_with_full_gain_diverges() -> None:
     assert oracle(EControl(TopK(0.3), 1.0), 150) > 1e3
 
 
+@pytest.mark.slow
 def test_econtrol_without_gain_is_ef21() -> None:
     a, b = (Matrices(3).run(codec, 20, 0.05)[0].stacked() for codec in (EControl(TopK(0.2), 0.0), EF21(TopK(0.2))))
     assert torch.equal(a, b)
 
 
+@pytest.mark.slow
 def test_unequal_data_leave_a_bias_with_error_feedback_but_not_with_ef21() -> None:
     problem = p2()
 
@@ -203,6 +210,7 @@ def test_unequal_data_leave_a_bias_with_error_feedback_but_not_with_ef21() -> No
     assert distance(ErrorFeedback(TopK(0.2))) > 1e-2
 
 
+@pytest.mark.slow
 def test_ef21_with_some_ranks_in_each_step_is_exact_and_replicas_stay_equal() -> None:
     """EF21-PP: the shared estimate is the mean of the estimates of all ranks, also of those that send nothing."""
     problem = p2()
@@ -220,6 +228,7 @@ def test_ef21_with_some_ranks_in_each_step_is_exact_and_replicas_stay_equal() ->
 # ---------------------------------------------------------------------- other ways to combine
 
 
+@pytest.mark.slow
 def test_feedback_around_identity_equals_identity_over_any_graph() -> None:
     """What is sent must be what the memory held before it took note of the send."""
 
@@ -231,6 +240,7 @@ def test_feedback_around_identity_equals_identity_over_any_graph() -> None:
         close(run(ErrorFeedback(Identity()), peers), run(Identity(), peers))
 
 
+@pytest.mark.slow
 def test_the_median_of_gradients_shrugs_off_a_liar() -> None:
     c = torch.tensor([1.0, 2.0, 3.0, 1e9])
     problem = Quadratics(torch.ones(4, 1, 1), c.view(4, 1))
@@ -247,6 +257,7 @@ def tracked_path(codec: Codec, optimizer: object, steps: int = 30) -> Tensor:
     return p2().simulate(Plan([Sync(what="gradients", codec=codec)]), optimizer).run(steps).stacked()  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_dgc_that_sends_everything_is_momentum_sgd_without_masks_and_plain_sgd_with_them(nesterov: bool) -> None:
     codec = DGC(TopK(1.0), 0.9, nesterov, masking=False)
@@ -255,6 +266,7 @@ def test_dgc_that_sends_everything_is_momentum_sgd_without_masks_and_plain_sgd_w
         close(tracked_path(DGC(TopK(1.0), 0.9), 0.02), tracked_path(Identity(), 0.02), 1e-6)
 
 
+@pytest.mark.slow
 def test_dgc_without_momentum_is_error_feedback() -> None:
     assert torch.equal(tracked_path(DGC(TopK(0.4), 0.0), 0.02), tracked_path(ErrorFeedback(TopK(0.4)), 0.02))
 
@@ -277,6 +289,7 @@ def test_dgc_clears_the_momentum_of_what_it_sent_and_loses_nothing_else() -> Non
     torch.testing.assert_close(sent + state["velocity"], pushed, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_diana_is_unbiased_and_exact_where_compression_alone_is_not() -> None:
     problem = Quadratics(p2().A[:4], p2().c[:4])
     with_shifts, without = (
@@ -286,6 +299,7 @@ def test_diana_is_unbiased_and_exact_where_compression_alone_is_not() -> None:
     assert float((without.run(60).stacked() - problem.optimum()).abs().max()) > 1e-2
 
 
+@pytest.mark.slow
 def test_diana_with_exact_messages_is_plain_averaging() -> None:
     close(tracked_path(DIANA(Identity()), 0.05), tracked_path(Identity(), 0.05), 1e-9)
 

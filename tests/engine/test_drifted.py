@@ -33,6 +33,7 @@ def test_the_sketch_is_right_on_average_and_the_same_on_all_ranks() -> None:
     assert found[0][1] == pytest.approx(float(x.mean(0).norm()), rel=0.25)
 
 
+@pytest.mark.slow
 def test_ranks_sync_exactly_when_they_are_farther_apart_than_allowed() -> None:
     plan = Plan([Sync(Drifted(0.5))])
     sim, before = p2().simulate(plan, 0.05), 0
@@ -48,6 +49,7 @@ def test_ranks_sync_exactly_when_they_are_farther_apart_than_allowed() -> None:
     assert 3 < before < 40
 
 
+@pytest.mark.slow
 def test_limits_are_every_step_and_never() -> None:
     often, always = (p2().simulate(Plan([Sync(w)]), 0.05).run(20) for w in (Drifted(1e-12), Every(1)))
     assert torch.equal(often.stacked(), always.stacked())

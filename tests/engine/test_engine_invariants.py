@@ -68,6 +68,7 @@ def all_equal(tensors: list[Tensor]) -> bool:
 # ---------------------------------------------------------------------- steps without messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", [p for p in NAMED if not p.values[0].corrections])  # type: ignore[attr-defined]
 def test_steps_in_which_the_engine_rests_need_only_be_counted(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = mosaic_simulation(plan, 4).run(7)
@@ -318,6 +319,7 @@ RESUMED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", RESUMED)
 def test_a_run_resumed_at_any_step_is_the_same_run(plan: Plan) -> None:
     """Also while a message is under way; and landing for a checkpoint changes nothing."""
@@ -371,6 +373,7 @@ def test_changes_lose_nothing_with_error_feedback(codec: Compressor) -> None:
         residual = mean_residual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [RandK(0.3), TopK(0.2), Int8(), Identity()], ids=repr)
 def test_own_share_under_compression_does_not_drift(codec: Compressor) -> None:
     """The share taken at once and given back later is what the others decode, so anchors stay together."""
@@ -472,6 +475,7 @@ def test_gradient_groups_are_sent_when_their_optimizer_steps() -> None:
 # ---------------------------------------------------------------------- virtual time
 
 
+@pytest.mark.slow
 def test_a_straggler_delays_those_who_hear_it_only() -> None:
     """On a ring of six the news of a slow rank travels one neighbor per step; an all-reduce waits at once."""
 

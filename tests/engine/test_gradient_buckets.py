@@ -219,6 +219,7 @@ def test_the_bucket_that_backward_completes_first_is_small() -> None:
     assert len(buckets(small, 25e6)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [None, Int8()])
 def test_the_size_of_buckets_does_not_matter_where_codecs_work_piece_by_piece(codec: Codec | None) -> None:
     """Exact sums do not see where a bucket ends; a codec of flat messages sees it and stays near."""
@@ -234,6 +235,7 @@ def test_the_size_of_buckets_does_not_matter_where_codecs_work_piece_by_piece(co
     assert len(cut.engines[0].gradients[0][0].runner.lanes) > len(whole.engines[0].gradients[0][0].runner.lanes)
 
 
+@pytest.mark.slow
 def test_buckets_are_checked_and_default_to_25_mb() -> None:
     with pytest.raises(ValueError, match=r"Gradients\(bucket_mb=-1"):
         Gradients(bucket_mb=-1)

@@ -27,6 +27,7 @@ def levelled(tensor):
     return copy
 
 
+@pytest.mark.slow
 def test_a_batch_of_tensors_equals_the_polynomial_of_their_singular_values():
     tensors = [torch.randn(shape) for shape in [(40, 7), (7, 40), (7, 7), (8, 3, 3, 3), (2, 600_000), (90, 7)]]
     expected = [by_decomposition(tensor) for tensor in tensors]
@@ -94,6 +95,7 @@ def test_half_precision_gives_nearly_the_same_matrix(shape, decay, scale, monkey
     assert scale == 0.0 or not torch.equal(half, exact)
 
 
+@pytest.mark.slow
 def test_on_an_accelerator_a_7b_model_needs_at_most_5_percent_of_a_round_by_count():
     layers = {(32000, 4096): 2, (4096, 4096): 4 * 32, (11008, 4096): 3 * 32}
     ours = training = 0

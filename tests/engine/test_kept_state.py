@@ -11,6 +11,7 @@ from lightning_dopt.outer import Nesterov
 from tests.support.outer_storage import outer_bytes, resumed, simulation, weights
 
 
+@pytest.mark.slow
 def test_a_renewed_run_equals_one_that_begins_with_its_weights():
     plan = Plan([Sync(Every(2), outer=Nesterov(), codec=ErrorFeedback(Int4()))])
     used, new = simulation(plan).run(4), simulation(plan)

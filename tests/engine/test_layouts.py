@@ -117,7 +117,7 @@ def trained(strategy, module, path=None, **options):
     return module
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_layouts_train_as_under_ddp():
     def job(rank):
         strategies = ["ddp", dopt.CompressedDDPStrategy(dopt.Identity()), dopt.CompressedDDPStrategy(dopt.Identity())]
@@ -128,7 +128,7 @@ def test_layouts_train_as_under_ddp():
             torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_layouts_survive_rounds_validation_and_the_end():
     def job(rank):
         ends = []
@@ -147,7 +147,7 @@ def test_layouts_survive_rounds_validation_and_the_end():
     assert one.equal(other)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_checkpoint_resumes_in_another_layout(tmp_path):
     """With anchors, a codec's memory, and states of fused AdamW that are sent, too."""
 
@@ -178,7 +178,7 @@ class Moving(Regressor):
         return super().loss(batch)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_weights_that_move_are_validated_and_trained_like_others():
     def job(rank):
         seen = []
@@ -223,7 +223,7 @@ class Manual(Regressor):
         self.optimizers().step()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["bf16-mixed", "bf16-true"])
 def test_manual_optimization_equals_automatic_in_half_precision(precision):
     def job(rank):

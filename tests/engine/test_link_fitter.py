@@ -66,6 +66,7 @@ def assert_near(ours, theirs):
     assert (ours - theirs).norm() < 2e-3 * theirs.norm()
 
 
+@pytest.mark.slow
 def test_on_a_fast_link_it_equals_the_method_by_hand():
     run = simulation(FAST).run(24)
     assert rungs(run) == {Rung(2, 4)}
@@ -73,6 +74,7 @@ def test_on_a_fast_link_it_equals_the_method_by_hand():
     assert torch.equal(weights(run), weights(simulation().run(24)))
 
 
+@pytest.mark.slow
 def test_after_the_first_message_it_takes_what_a_slow_link_carries():
     run = simulation(SLOW).run(28)
     assert rungs(run) == {Rung(3, 1)}
@@ -81,6 +83,7 @@ def test_after_the_first_message_it_takes_what_a_slow_link_carries():
     assert run.run(100).worlds[0].clock.stall_s == waited == pytest.approx(544 * 8 / 2000 + 0.01 - 2 * STEP)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "rung"),
     [
@@ -123,6 +126,7 @@ def test_a_site_counts_as_one_replica_and_its_message_has_the_whole_turn():
     assert lane.optimizer.param_groups[0]["momentum"] == pytest.approx(0.7 / 16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3])
 def test_it_follows_a_link_that_falls_and_returns(n):
     run, seen = simulation(FAST, n), []
@@ -138,6 +142,7 @@ def test_it_follows_a_link_that_falls_and_returns(n):
     assert all(torch.equal(a, b) for other in anchors[1:] for a, b in zip(anchors[0], other, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "within"), [(2, 1), (3, 1), (4, 2)])
 def test_a_resumed_run_goes_on_from_its_rung(n, within):
     link = dopt.Link(mbit=0.001, ms=5)
@@ -152,6 +157,7 @@ def test_a_resumed_run_goes_on_from_its_rung(n, within):
     assert torch.equal(weights(resumed.run(30).finish()), weights(first.run(30).finish()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 2)])
 def test_a_run_that_adapted_continues_so_with_the_8_of_its_saved_configuration(n, within):
     link = dopt.Link(mbit=0.001, ms=5)
@@ -170,6 +176,7 @@ def test_a_run_that_adapted_continues_so_with_the_8_of_its_saved_configuration(n
         last = resumed
 
 
+@pytest.mark.slow
 def test_the_8_of_a_saved_configuration_with_another_number_of_ranks():
     first, other = simulation(SLOW).run(23), simulation(n=3, sync_every=8)
     with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
@@ -188,6 +195,7 @@ def test_the_8_of_a_saved_configuration_changes_nothing_where_rounds_never_adapt
     assert alone.engines[0].step == 16
 
 
+@pytest.mark.slow
 def test_another_number_of_ranks_keeps_the_rung():
     first, other = simulation(SLOW).run(23), simulation(n=3)
     for engine in other.engines:
@@ -196,6 +204,7 @@ def test_another_number_of_ranks_keeps_the_rung():
     assert other.engines[0].fitter.fragments_sent == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [FAST, SLOW, dopt.Link(mbit=1, ms=200)], ids=["fast", "slow", "far"])
 def test_forecasts_know_the_ladder(link):
     run, plan = simulation(link).run(200).finish(), plans.slow_link()
@@ -214,6 +223,7 @@ def test_the_options_of_a_rung_pin_it(rung):
     assert run.bytes[0] == 5 * {4: 544, 1: 136}[rung.bits]
 
 
+@pytest.mark.slow
 def test_masked_elements_stay_on_any_link():
     mask = torch.rand(32, 32) < 0.5
 

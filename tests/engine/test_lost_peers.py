@@ -93,6 +93,7 @@ CODECS = [None, Difference(TopK(0.5), 0.4), DeepSqueeze(Int8(), 0.5), MoniQua(12
 GRAPHS: list[Topology] = [Ring(), RandomPairs(), OnePeerHypercube(), Hypercube()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 @pytest.mark.parametrize("peers", GRAPHS, ids=str)
 def test_the_mean_of_the_survivors_is_kept(peers: Topology, codec: Any) -> None:
@@ -105,6 +106,7 @@ def test_the_mean_of_the_survivors_is_kept(peers: Topology, codec: Any) -> None:
     assert simulation.distance() < 0.1 * apart
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS[:3], ids=str)
 def test_the_weighted_mean_of_the_survivors_is_kept(codec: Any) -> None:
     shares = [0.4, 0.1, 0.2, 0.1, 0.1, 0.1]
@@ -118,6 +120,7 @@ def test_the_weighted_mean_of_the_survivors_is_kept(codec: Any) -> None:
             torch.testing.assert_close(simulation.stacked()[rank], before, rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 def test_nothing_changes_while_nobody_is_lost(codec: Any) -> None:
     """``Difference`` keeps a copy per neighbor then, with the same results up to rounding."""
@@ -135,6 +138,7 @@ def test_survivors_of_a_complete_ring_do_not_count_the_dead() -> None:
     torch.testing.assert_close(simulation.stacked()[1], before, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_survivors_reach_their_own_optimum() -> None:
     """Four scalars with curvature and minimum 1 to 4; without the last the optimum is 14/6 instead of 3."""
     problem = p1()
@@ -244,6 +248,7 @@ PLANS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PLANS)
 def test_one_of_four_processes_is_killed(name: str) -> None:
     """Equal curvatures: the survivors' mean goes to the mean of their minima, 4/3, wherever they are apart."""
@@ -263,6 +268,7 @@ def test_one_of_four_processes_is_killed(name: str) -> None:
         assert all(f"rank {r}, step {first}: lost rank 2" in texts[r] for r in (1, 3))
 
 
+@pytest.mark.slow
 def test_rank_0_is_killed() -> None:
     """Its neighbors go on; the first sum over all ends the run and says why."""
     with Processes(lambda rank: train(rank, PLANS["ring"], 0, 9, "before"), 4) as processes:
@@ -356,6 +362,7 @@ IN_FLIGHT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", IN_FLIGHT)
 def test_slow_and_dead_at_once(name: str) -> None:
     """While ranks are slow in turn one dies; from then on the mean of the others stays."""
@@ -372,6 +379,7 @@ def test_slow_and_dead_at_once(name: str) -> None:
     assert simulation.distance() <= 0.5 * apart + 1e-12
 
 
+@pytest.mark.slow
 def test_gradient_tracking_stays_exact() -> None:
     """Scalars with unequal curvatures; a rank that is always slow."""
     simulation = Simulation(
@@ -433,6 +441,7 @@ def doze(rank: int, sent) -> None:
     say(json.dumps([counts, float(engine.run(engine.consensus())[1][0][0]), world.ledger.entries["parameters"].bytes]))
 
 
+@pytest.mark.slow
 def test_a_slow_process_is_left_alone() -> None:
     """Told in step 4, at rest from 5 to 8; the wait at step 9 is for the nap of step 5 and tells again."""
     sent = [multiprocessing.RawArray("d", 13) for _ in range(4)]
@@ -550,7 +559,7 @@ def fit(
     return job
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "where", "step"),
     [
@@ -578,7 +587,7 @@ def test_a_fit_goes_on(tmp_path: Path, what: Callable[[], None], where: str, ste
     assert Path(said[0]["best"]).exists()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_next_run_starts_from_the_survivors(tmp_path: Path) -> None:
     with Processes(fit(Troubled(die, 2, 5), tmp_path, epochs=1), 3, environment=by_hand) as processes:
         assert [e.code for _, e in sorted(processes.join(60).items())] == [0, 0, -signal.SIGKILL]
@@ -592,7 +601,7 @@ def test_the_next_run_starts_from_the_survivors(tmp_path: Path) -> None:
         assert (said["steps"], said["lost"], said["skipped"]) == (16, [[], 0.0], 0.0)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_fit_ends_without_rank_0(tmp_path: Path) -> None:
     with Processes(fit(Troubled(die, 0, 5), tmp_path), 3, environment=by_hand) as processes:
         ended = processes.join(60)

@@ -32,6 +32,7 @@ PHASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PHASES)
 def test_replicas_at_the_optimum_stay_there(name: str) -> None:
     run = simulation(Plan(PHASES[name])).run(200)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
+import pytest
 import torch
 from torch.profiler import ProfilerActivity, profile
 
@@ -30,6 +31,7 @@ def profiled(rank: int):
     return [event.name.removeprefix("dopt::") for event in phases], children, torch.equal(weights, fit())
 
 
+@pytest.mark.slow
 def test_a_profile_shows_the_phases_of_each_round_in_their_order():
     for names, children, same_weights in on_ranks(profiled):
         # Ranks also send and wait outside the rounds, as for the final mean.

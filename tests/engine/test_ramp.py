@@ -32,6 +32,7 @@ def simulation(kind, n, steps, codec=None):
     return dopt.Simulation(dopt.Plan([sync]), n, lambda _: {"w": TARGETS[0] * 0}, backward, OPTIMIZERS[kind])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "steps", "first", "last", "momentum"),
     [
@@ -74,6 +75,7 @@ def test_signs_count_for_more_with_adam(kind, bits, factor):
     assert float(change) == pytest.approx(factor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "gain", "others"),
     [("adam", 2, 1.19, 7 / 3), ("adam", 8, 2.38, 14 / 3), ("sgd", 2, 7 / 3, 7 / 3), ("muon", 2, 7 / 6, 7 / 6)],

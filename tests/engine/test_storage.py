@@ -18,6 +18,7 @@ def small_parts(monkeypatch):
         monkeypatch.setattr(module, "PART", 256)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan", [plans.diloco(2, within=2, codec=Int8()), plans.slow_link(4, within=2)], ids=["diloco", "slow_link"]
 )
@@ -37,6 +38,7 @@ NARROW = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", NARROW)
 def test_bfloat16_state_is_the_float32_state_rounded_after_each_round(plan):
     narrow, rounded = simulation(plan.with_options(state_dtype="bfloat16")).run(4), simulation(plan)
@@ -111,6 +113,7 @@ def gradients(codec):
     return Plan([Sync(what=Gradients(bucket_mb=0.1), codec=codec)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "held"),
     [
@@ -154,6 +157,7 @@ def test_a_last_round_is_the_round_that_would_have_been_due(steps):
     assert closed.distance() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [8, 9, 10, 11])
 def test_after_a_last_round_replicas_are_equal_and_the_forecast_has_no_mean(steps):
     plan = plans.slow_link(4, overlap=3).with_options(last_round=True)

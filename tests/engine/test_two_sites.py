@@ -104,6 +104,7 @@ def test_it_costs_what_was_forecast(codec: Codec | None) -> None:
     assert told.seconds == pytest.approx(max(w.clock.now for w in run.worlds if w.clock is not None))
 
 
+@pytest.mark.slow
 def test_a_codec_is_that_of_the_share_and_its_memory_resumes() -> None:
     plan = plans.diloco(H, 0.7, 0.5, codec=Int8(block=8), within=SITE)
     assert plan.syncs[1].codec == ErrorFeedback(Int8(block=8))
@@ -122,6 +123,7 @@ def test_a_codec_is_that_of_the_share_and_its_memory_resumes() -> None:
     assert memory["memory.residual"].abs().max() > 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="network namespaces are Linux's")
 def test_a_slow_link_carries_each_message_once(tmp_path: Path) -> None:
     """Counted by the network device between two sites of two processes."""
@@ -149,7 +151,7 @@ def test_a_slow_link_carries_each_message_once(tmp_path: Path) -> None:
         assert counted < max(device for device, _ in site) < 1.15 * counted  # and headers, and a few flags
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_trainer_resumes_exactly(tmp_path: Path) -> None:
     """Two sites of two real processes, from within a round."""
 
@@ -172,7 +174,7 @@ def test_a_trainer_resumes_exactly(tmp_path: Path) -> None:
     assert all(torch.equal(first, other) for other in others)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_rank_that_fails_ends_both_sites() -> None:
     ended = run(fit(Troubled(crash, rank=1, step=5), plans.diloco(2, 0.7, 0.5, within=SITE), 4), 4)
     only_line(ended[1], "ZeroDivisionError: the data is bad")

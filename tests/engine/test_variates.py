@@ -36,6 +36,7 @@ def resumed(run, states):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:the correction for different data")
 def test_different_data_switch_them_on_and_lead_to_the_optimum_of_all():
     corrected = simulation(plan()).run(400)
@@ -44,6 +45,7 @@ def test_different_data_switch_them_on_and_lead_to_the_optimum_of_all():
     assert error(corrected.replicas[0]) < 0.5 * error(plain.replicas[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("differ", [False, True])
 def test_a_small_classifier_gets_them_too_and_reaches_the_optimum_of_all(differ):
     labels = torch.arange(256) % 4
@@ -73,6 +75,7 @@ def test_a_small_classifier_gets_them_too_and_reaches_the_optimum_of_all(differ)
         assert loss(plain.replicas[0]["weight"]) > 1.05 * best
 
 
+@pytest.mark.slow
 def test_each_rank_warns_once_of_variates_that_run_away(monkeypatch):
     monkeypatch.setattr("lightning_dopt.engine.variates.replica.RATE", -0.1)
 
@@ -100,6 +103,7 @@ def test_wrong_constants_are_refused(option, value):
         dopt.outer.BoundedNesterov(**{option: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 1])
 def test_equal_data_leave_the_run_as_it_is(bits):
     watching = simulation(plan(bits=bits), differ=False).run(160)
@@ -108,6 +112,7 @@ def test_equal_data_leave_the_run_as_it_is(bits):
     assert not watching.engines[0].variates.values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "within", "bits"), [(3, 1, 1), (4, 2, 4)])
 def test_they_add_up_to_zero(n, within, bits):
     run = simulation(plan(bits=bits, within=within), n, within=within).run(120)
@@ -116,6 +121,7 @@ def test_they_add_up_to_zero(n, within, bits):
     assert equal(variates[0].values, variates[within - 1].values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "stop"), [(8, 45), (8, 91), (32, 53)])
 def test_a_resumed_and_offloaded_run_equals_an_undisturbed_one(steps, stop):
     whole = simulation(plan(steps)).run(stop)
@@ -123,6 +129,7 @@ def test_a_resumed_and_offloaded_run_equals_an_undisturbed_one(steps, stop):
     assert equal(whole.run(60).replicas[1], again.run(60).replicas[1])
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_release_keeps_its_rule():
     states = saved(simulation(plan(16)))
     for _, _, engine in states:
@@ -183,6 +190,7 @@ def test_forcing_them_where_they_cannot_work_is_refused():
         dopt.Engine(plan(control_variates=True), start(), simulation(plan()).worlds[0])
 
 
+@pytest.mark.slow
 def test_own_steps_follow_their_formula_until_a_fragment_leaves():
     run = simulation(plan(32, bound=None, first_share=1.0, first_gain=1.0, own_gain=1.5, own_bound=1.0)).run(48)
     weights = {name: tensor.requires_grad_() for name, tensor in start().items()}
@@ -218,6 +226,7 @@ def test_the_largest_change_so_far_limits_the_gain_of_own_steps():
     assert [gain(0.1), gain(0.001), gain(0.001, period=32)] == pytest.approx([1.0, 1.0, 1.28], rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 1])
 @pytest.mark.parametrize("differ", [False, True])
 def test_different_classes_switch_them_on_in_the_first_round(differ, bits):
@@ -238,6 +247,7 @@ def test_variates_lower_the_momentum_and_a_bounded_change_is_still_averaged(has_
     assert lane.sync.outer.lr * float(changes["large"]) / (1 - momentum) == pytest.approx(1.0)
 
 
+@pytest.mark.slow
 def test_short_rounds_have_no_own_steps():
     assert equal(simulation(plan()).run(24).replicas[0], simulation(plan(own_gain=None)).run(24).replicas[0])
 
@@ -272,6 +282,7 @@ def test_a_forecast_counts_the_memory_of_own_steps():
     assert long["own steps"] == 2 * 4 * 32 * 32
 
 
+@pytest.mark.slow
 def test_they_add_under_three_percent_to_the_bytes_of_one_bit():
     def sent(control_variates):
         def weights(rank):

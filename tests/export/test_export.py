@@ -44,7 +44,7 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> str:
     return save_model(tmp_path_factory.mktemp("llama"))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "lora"),
     [("slow_link", 0), ("slow_link", 2), ("pipeline", 0), ("updates", 2), ("sharded", 0), ("sharded", 2)],
@@ -101,7 +101,7 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_any_other_module(name: str, tmp_path: Path) -> None:
     if "sharded" in name:
@@ -126,7 +126,7 @@ def test_any_other_module(name: str, tmp_path: Path) -> None:
             run(path, tmp_path / "none")
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_restart_points_give_the_mean_of_their_replicas(tmp_path: Path) -> None:
     def job(rank):
         module = Regressor()
@@ -157,6 +157,7 @@ class Plain(BoringModel):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
+@pytest.mark.slow
 def test_updates_are_replayed_on_the_module_of_the_configuration(tmp_path: Path) -> None:
     torch.manual_seed(3)
     module, config = Plain(), tmp_path / "config.yaml"

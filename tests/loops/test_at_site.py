@@ -19,7 +19,7 @@ from tests.support.real_sites import in_forks
 from tests.support.trainer_tools import Regressor, adam, flat, mlp, on_ranks, regression, sgd, trainer
 from tests.support.virtual_sites import files, records
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 DILOCO = plans.diloco(3, outer_momentum=0.5)
 
 

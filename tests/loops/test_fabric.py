@@ -18,7 +18,7 @@ from tests.support import forked
 from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import flat, on_ranks, sgd
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def launched(job, devices=2, nodes=1):

@@ -22,7 +22,7 @@ from tests.support import forked
 from tests.support.ports import free_port
 from tests.support.trainer_tools import adam, flat, on_ranks, regression, sgd
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 PLAN = plans.slow_link(4, overlap=1)
 
 

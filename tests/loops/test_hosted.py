@@ -10,6 +10,7 @@ import sys
 import pytest
 from safetensors.torch import load_file
 
+from tests.support import tools
 from tests.support.hugging_face import pretrained  # noqa: F401
 from tests.support.repository import ROOT
 
@@ -85,7 +86,7 @@ def test_both_machines_save_the_same_adapter(tmp_path, pretrained):  # noqa: F81
     command = [*DOPT, *LINK, "--timeout=800", "--grace=10", "--", sys.executable, "-c", PERSON, script, pretrained]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     if done.returncode == CANNOT_MAKE_NODES:
-        pytest.skip(done.stderr.strip())
+        tools.missing(done.stderr.strip())
     assert done.returncode == 0, done.stderr[-6000:]
     assert "died of SIGKILL; starting it again" in done.stdout + done.stderr
 

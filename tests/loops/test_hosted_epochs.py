@@ -11,7 +11,7 @@ import lightning_dopt as dopt
 from tests.support.hosted_scripts import hosted
 from tests.support.hugging_face import QUIET, Regression, transformers
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def train(machine, sizes=(64, 64), resumes=False, **options):

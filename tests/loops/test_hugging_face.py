@@ -31,7 +31,7 @@ import peft  # noqa: E402
 import transformers  # noqa: E402
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer  # noqa: E402
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -13,12 +13,12 @@ import pytest
 import torch
 
 from tests.loops.jobs import fit_epochs
-from tests.support import forked
+from tests.support import forked, tools
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 from tests.support.trainer_tools import on_ranks
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 SETUP = """
 import os, signal, sys, torch
@@ -60,7 +60,6 @@ def test_torchrun_starts_the_loop_of_the_guide_again(tmp_path):
         assert all(torch.equal(again[name], whole[name]) for name in whole)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_ray_train_starts_a_trainer_again(tmp_path):
     """Ray runs in a network namespace with only loopback: it would probe other addresses to find its own, and its cloud."""
@@ -68,7 +67,7 @@ def test_ray_train_starts_a_trainer_again(tmp_path):
         pytest.importorskip("ray")
     alone = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
     if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.run([*alone, "true"]).returncode:
-        pytest.skip("Ray is only started in a network namespace")
+        tools.missing("Ray is only started in a network namespace")
     environment = os.environ | {
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on any system: the node's address is loopback

@@ -8,7 +8,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 import lightning_dopt as dopt
 from tests.support.hosted_scripts import hosted
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 STEPS, BATCH = 8, 4
 DATA = torch.arange(2.0 * STEPS * BATCH).view(-1, 1)
 WARNING = "trains on the same batches"

@@ -17,7 +17,7 @@ from tests.loops.jobs import JOBS, Job, collectives
 from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import flat, on_ranks, regression, sgd
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore:there is one rank")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:there is one rank")]
 
 
 class Loop:
@@ -82,6 +82,7 @@ def test_steps_were_skipped_on_one_rank_or_with_gradient_syncs_on_all(results):
     assert [found["float16, gradients"][4][0] for found in results] == [128, 128]
 
 
+@pytest.mark.smoke
 def test_several_devices_in_a_node():
     for expected, whole, resumed, *_ in on_ranks(partial(compared, Job(plans.slow_link(4, within=2), 2, 0.3)), 4):
         assert torch.equal(whole, expected)

@@ -23,7 +23,7 @@ from tests.support.machines import DEVICE, machines
 from tests.support.trainer_tools import adam, flat, on_ranks, regression
 from tests.support.two_machines import SOON, as_torchrun, break_connection_to_store, on_machines, succeeds
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 LONG_ROUNDS = plans.diloco(100, codec=dopt.Int4())
 
 

@@ -54,7 +54,7 @@ def test_gradients_that_are_not_finite_select_nothing():
     assert layer.rows.tolist() == [0, 1]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_two_ranks_select_the_same_rows_equal_ddp_and_resume(tmp_path):
     def fit(strategy, path=None, more=(), **options):
         module, callback = Regressor(network, adam), LowRank(2, lowrank.Grass(every=2), "net.0")

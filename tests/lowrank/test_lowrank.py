@@ -177,6 +177,7 @@ def apart(found: dict[str, Tensor], right: dict[str, Tensor]) -> float:
     return max(((found[n] - right[n]).norm() / right[n].norm()).item() for n in right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dropout", [0.0, 0.2])
 @pytest.mark.parametrize("recompute", ["checkpoint", "inverse", "forward"])
 def test_recomputed_gradients_are_those_of_autograd(recompute: str, dropout: float):
@@ -235,6 +236,7 @@ def kept(model: nn.Module) -> int:
     return sum(found.values())
 
 
+@pytest.mark.slow
 def test_what_is_kept_for_backward():
     """Per block: the input and the products; per segment: the outputs of one block."""
     tokens, h, wide = 3 * 16, 32, 3 * 32 + 32 + 2 * 80 + 32
@@ -293,6 +295,7 @@ def test_predicted_and_measured_rounding_errors_agree(dtype: torch.dtype, beta: 
     assert measured / 5 < predicted < 5 * measured
 
 
+@pytest.mark.slow
 def test_the_inverse_is_refused_where_rounding_would_spoil_it():
     torch.set_default_dtype(torch.float32)
     _, right = trained_gradients("none", 9, 8, betas=(0.1, 0.1))
@@ -330,6 +333,7 @@ def test_calls_leave_nothing_behind():
     assert model.generate(b"ab", 5) == model.generate(b"ab", 5)
 
 
+@pytest.mark.slow
 def test_threads_and_nested_calls_do_not_meet():
     model = spread(crnet())
     inputs = [TOKENS[:, 1:], TOKENS[:1, 1:9], TOKENS[:2, 3:10]]
@@ -379,6 +383,7 @@ def test_activation_checkpointing_around_blocks():
     assert apart(gradients(model), right) < 1e-15
 
 
+@pytest.mark.slow
 def test_compiles_without_a_break():
     whole = tuple(int(n) for n in torch.__version__.split(".")[:2]) >= (2, 14)  # older ones, down to 2.4: with breaks
     model = spread(crnet(3))
@@ -392,6 +397,7 @@ def test_compiles_without_a_break():
     assert apart(found, right) < 1e-12
 
 
+@pytest.mark.slow
 def test_autocast_is_repeated_in_the_replay():
     torch.set_default_dtype(torch.float32)
     found = {}

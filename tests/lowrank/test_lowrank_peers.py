@@ -176,6 +176,7 @@ def test_lora_folds_back():
     assert torch.linalg.matrix_rank(change, atol=1e-10) == 3
 
 
+@pytest.mark.slow
 def test_relora_adds_up_ranks():
     model = lora(ReLoRA(every=4))
     for round_ in range(3):
@@ -322,6 +323,7 @@ def test_grass_sends_what_it_trains_and_nothing_changes(n: int):
         )
 
 
+@pytest.mark.slow
 def test_sampled_rows_are_right_on_average():
     g = torch.randn(6, 4, generator=torch.Generator().manual_seed(0))
     total, n = torch.zeros_like(g), 3000
@@ -385,6 +387,7 @@ def gradients(model: nn.Module, loss: Tensor) -> dict[str, Tensor]:
     return {name: p.grad.clone() for name, p in model.named_parameters()}
 
 
+@pytest.mark.slow
 @needs("transformers", "5", "its way of caching and checkpointing")
 def test_a_llama_of_transformers():
     transformers = pytest.importorskip("transformers")
@@ -428,6 +431,7 @@ def test_a_llama_of_transformers():
         model(x, labels=x, use_cache=False).loss.backward()
 
 
+@pytest.mark.slow
 def test_a_vision_transformer_of_timm():
     timm = pytest.importorskip("timm")
     torch.manual_seed(0)

@@ -74,6 +74,7 @@ def test_rows_that_are_left_out_stay_for_later(monkeypatch: pytest.MonkeyPatch) 
     torch.testing.assert_close(optimizer.state[weights]["momentum"], torch.tensor([[3.75, 5.0], [0, 12], [6, 0]]))
 
 
+@pytest.mark.slow
 @needs_torch("2.5", "torch.distributed.tensor")
 @pytest.mark.parametrize("n", [2, 3])
 def test_shards_take_the_steps_of_whole_matrices(n: int) -> None:
@@ -147,7 +148,7 @@ def fitted(strategy: Any, epochs: int = 2, ckpt_path: Any = None) -> tuple[Tenso
     return torch.cat(weights), fitter
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @SHARDS
 def test_sharded_training_is_that_of_ddp_and_resumes_exactly() -> None:
     """From checkpoints in a folder and in one file."""

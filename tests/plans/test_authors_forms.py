@@ -97,6 +97,7 @@ def test_one_bit_adam_without_bias_correction_and_with_a_scale_for_each_tensor(o
         torch.testing.assert_close(simulation.stacked(name)[0], x, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_the_factor_between_the_learning_rates():
     """With the frozen variance, once the correction of the momentum has faded."""
 

@@ -25,6 +25,7 @@ def largest(x: Tensor, count: int) -> Tensor:
     return kept
 
 
+@pytest.mark.slow
 def test_dense_both_ways_it_is_fedavg_and_fedadam() -> None:
     problem = p2()
     for outer, other in ((SGD(1.0), plans.fedavg(4)), (FedAdam(0.2), plans.fedadam(4, 0.2))):
@@ -86,6 +87,7 @@ def test_the_frozen_base_stays_bit_for_bit_and_only_adapters_are_sent() -> None:
     assert int((entries != 0).sum()) == 6  # a quarter of 22, rounded up
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.3), Int8(stochastic=True)], ids=repr)
 def test_a_run_resumed_between_rounds_is_the_same(codec: Any) -> None:
     plan = Plan([Sync(plans.cellm(sync_every=3).syncs[0].when, signal="delta", outer=SGD(0.7))], [Download(codec)])

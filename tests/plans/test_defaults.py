@@ -57,6 +57,7 @@ def drift(plan: Plan, n: int = 4, steps: int = 40) -> float:
     return float((run.stacked().mean(0) - targets.mean(0)).norm())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Int8(), Int4(), Sign()], ids=repr)
 def test_what_is_sent_in_few_bits_is_not_lost(codec: Codec) -> None:
     def rounds(transport: str) -> Plan:
@@ -108,7 +109,7 @@ def test_robust_rules_name_a_codec_that_suits_them(sync, advice: str) -> None:  
         sync()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_run_without_exchange_says_so_once_and_first() -> None:
     def job(rank: int) -> list[str]:
         said: list[str] = []

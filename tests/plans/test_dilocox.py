@@ -155,6 +155,7 @@ def full(late: bool) -> Plan:
     return Plan([Sync(Every(3), signal="delta", codec=wire, outer=step, **({"apply": OneRound()} if late else {}))])
 
 
+@pytest.mark.slow
 def test_full_rank_without_packing_is_diloco_and_a_round_late_the_delayed_update() -> None:
     for late, other in ((False, plans.diloco(3, 0.5, 0.3)), (True, plans.delayed_diloco(3, 0.5, 0.3))):
         a, b = (mosaic_simulation(p, 4, sgd(0.05)).run(14).finish() for p in (full(late), other))
@@ -173,6 +174,7 @@ def test_full_rank_without_packing_is_diloco_and_a_round_late_the_delayed_update
     )
 
 
+@pytest.mark.slow
 def test_what_was_sent_and_the_residuals_are_all_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sum over rounds of what arrived plus the residuals left is the sum of the changes, whatever rank and bits."""
     changes: list[Tensor] = []
@@ -208,6 +210,7 @@ def shrinking(least: int) -> Simulation:
     return Simulation(plan, 2, lambda rank: {"m": torch.zeros(32, 24)}, backward, sgd(0.01))
 
 
+@pytest.mark.slow
 def test_rounds_get_shorter_as_messages_do() -> None:
     simulation = shrinking(least=1)
     runner = simulation.engines[0].runners[0]
@@ -227,6 +230,7 @@ def test_rounds_get_shorter_as_messages_do() -> None:
     assert held.engines[0].runners[0].rounds == 3 + (60 - 36) // 5
 
 
+@pytest.mark.slow
 def test_it_trains_as_well_as_exact_messages_and_sends_a_fraction() -> None:
     """A problem with matrices and unlike data: error feedback ends near the optimum that exact messages reach."""
     target = gaussian(48, 6, seed=3) @ gaussian(6, 40, seed=4) / 3
@@ -248,6 +252,7 @@ def test_it_trains_as_well_as_exact_messages_and_sends_a_fraction() -> None:
 # ---------------------------------------------------------------------- the paper's rule
 
 
+@pytest.mark.slow
 def test_checkpoints_do_not_change_the_length_of_rounds() -> None:
     plain, saved = shrinking(least=1).run(45), shrinking(least=1)
     for _ in range(45):
@@ -286,6 +291,7 @@ def rounds_of(run: Simulation, count: int, checkpoints: bool = False) -> list[tu
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checkpoints", [False, True])
 def test_the_papers_rule_takes_the_mean_rank_of_a_window_and_rounds_by_its_reduction(checkpoints: bool) -> None:
     found = rounds_of(planted([8, 4, 2, 2, 4, 4, 4]), 7, checkpoints)

@@ -36,6 +36,7 @@ def layered(plan: Plan, n: int = 4, lr: float = 0.2) -> Simulation:
     return Simulation(plan, n, lambda rank: {k: torch.zeros(3, dtype=torch.float64) for k in names}, backward, sgd(lr))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [None, [1, 3, 2, 2]])
 def test_every_module_ends_in_the_optimum_of_the_paths_through_it(counts: list[int] | None) -> None:
     plan = plans.dipaco(SQUARE, LEVELS, 4, 0.7, 0.3, counts)
@@ -52,6 +53,7 @@ def test_every_module_ends_in_the_optimum_of_the_paths_through_it(counts: list[i
         torch.testing.assert_close(sim.replicas[r]["own"].detach(), target(r, "own"), rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_one_module_per_level_is_diloco() -> None:
     """All share all: as many replicas as ranks. One rank: one replica. A module of one rank alone sends nothing."""
     shared = mosaic_simulation(plans.dipaco([[0, 0]] * 4, ["head.*", "[!h]*"], 3), 4, sgd(0.05)).run(14)
@@ -166,6 +168,7 @@ class Clustered(LightningDataModule):
         return DataLoader(dataset, batch_size=8, shuffle=True)
 
 
+@pytest.mark.slow
 def test_two_by_two_paths_under_a_trainer_learn_their_routes() -> None:
     """Four processes: modules agree where they are shared, samples stay on their path, and paths learn their clusters."""
 

@@ -81,6 +81,7 @@ def test_uncompressed_it_is_the_mean_of_the_steps_of_adam() -> None:
         torch.testing.assert_close(x, alone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "used"), [(2, 4096), (4, 3500), (2, 2)])
 def test_errors_do_not_accumulate(n: int, used: int) -> None:
     """After 100 steps of 0.01, weights are about one step from those without compression, also those without gradients."""
@@ -90,6 +91,7 @@ def test_errors_do_not_accumulate(n: int, used: int) -> None:
     assert float(error.norm()) < 0.015 * math.sqrt(used)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 8])
 def test_a_thirtieth_of_the_bytes(n: int) -> None:
     dense, packed = (train(plan, n, 2**19, 1).bytes[0] for plan in (Plan([Sync()]), plans.efficient_adam()))

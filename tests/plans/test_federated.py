@@ -85,6 +85,7 @@ def test_bad_peers_are_refused(bad: str) -> None:
         eval(bad)
 
 
+@pytest.mark.slow
 def test_fedavg_with_a_sample_is_the_loop_of_the_paper() -> None:
     """Written down a second time: draw, train from the common weights, average by samples; others do nothing."""
     problem, counts = p2(), [5, 1, 2, 9, 4, 4, 3, 7]
@@ -112,6 +113,7 @@ def test_a_rank_that_is_not_drawn_sends_nothing() -> None:
     assert sim.bytes == [sum(peers.contributes(8, rank, k) for k in range(10)) * 7 * 5 * 8 for rank in range(8)]
 
 
+@pytest.mark.slow
 def test_weights_by_samples_without_sampling_end_in_the_weighted_optimum() -> None:
     problem, counts = p2(), [1, 2, 3, 4, 5, 6, 7, 8]
     share = torch.tensor(counts).double() / 36
@@ -120,6 +122,7 @@ def test_weights_by_samples_without_sampling_end_in_the_weighted_optimum() -> No
     close(run(problem, plans.fedavg(1, counts=counts), 300), torch.linalg.solve(a, b).squeeze(-1).expand(8, 5), 1e-3)
 
 
+@pytest.mark.slow
 def test_anchors_may_be_shared_over_a_weighted_mean() -> None:
     peers = WeightedMean(counts=[1, 2, 3, 4, 5, 6, 7, 8])
     by_delta = Plan([Sync(Every(3), signal="delta", topology=peers, outer=outer.Nesterov(0.5, 0.5))])
@@ -143,6 +146,7 @@ def test_the_residual_of_a_rank_that_is_not_drawn_waits() -> None:
     assert moved == 16
 
 
+@pytest.mark.slow
 def test_clients_start_every_round_without_moments() -> None:
     """Adam is told from the start of each round as if it were new."""
     problem, plan = p1(), plans.fedavg(4)
@@ -204,6 +208,7 @@ def test_limits_of_adaptivity() -> None:
     close(stepped("adam", gs[:1], 0.1, 0.0, 0.0, 1e-12), -0.1 * gs[0].sign(), 1e-9)
 
 
+@pytest.mark.slow
 def test_one_local_step_and_fedadam_is_adam_without_bias_correction() -> None:
     weights = run(p2(), plans.fedadam(1, outer_lr=0.05, tau=0.01), 40, 1.0)
 
@@ -216,6 +221,7 @@ def test_one_local_step_and_fedadam_is_adam_without_bias_correction() -> None:
 # ---------------------------------------------------------------------- FedProx
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mu", [0.0, 0.5, 3.0])
 def test_fedprox_has_its_fixed_point(mu: float) -> None:
     """FedAvg's bias with ``A_i + mu`` in the local steps: ``B_i = (I - (I - eta (A_i + mu))^H)(A_i + mu)^-1 A_i``."""
@@ -232,6 +238,7 @@ def test_fedprox_has_its_fixed_point(mu: float) -> None:
         assert bias < float((unpulled - problem.optimum()).norm())
 
 
+@pytest.mark.slow
 def test_fedprox_without_weight_is_fedavg() -> None:
     assert torch.equal(run(p2(), plans.fedprox(4, 0.0), 24), run(p2(), plans.fedavg(4), 24))
 
@@ -239,12 +246,14 @@ def test_fedprox_without_weight_is_fedavg() -> None:
 # ---------------------------------------------------------------------- SCAFFOLD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["I", "II", "mean"])
 def test_scaffold_with_one_step_is_sgd_on_the_mean_gradient(option: str) -> None:
     plan = scaffold(1, option, outer_lr=0.7)  # type: ignore[arg-type]
     close(run(p2(), plan, 40), p2().centralized(40, 0.07)[-1].expand(8, 5), 1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["I", "II", "mean"])
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_scaffold_is_exact_and_learns_the_gradients(option: str, fraction: float) -> None:
@@ -262,11 +271,13 @@ def test_scaffold_is_exact_and_learns_the_gradients(option: str, fraction: float
     assert float((run(problem, plans.fedavg(5), 300, 0.05)[0] - problem.optimum()).norm()) > 0.02
 
 
+@pytest.mark.slow
 def test_options_two_and_mean_are_the_same_for_sgd() -> None:
     a, b = (run(p2(), scaffold(4, o, fraction=0.5), 40, 0.05) for o in ("II", "mean"))  # type: ignore[arg-type]
     close(a, b)
 
 
+@pytest.mark.slow
 def test_option_mean_is_exact_with_adam() -> None:
     sim = p1().simulate(scaffold(4, "mean"), lambda ps: torch.optim.Adam(ps, lr=0.05)).run(300)
     for opt in sim.optimizers:
@@ -283,6 +294,7 @@ def test_displacements_of_momentum_are_refused(inner: object) -> None:
             mosaic_simulation(plan, 2, inner).run(2)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_learning_rates_that_change_within_a_round_are_summed() -> None:
     """With falling rates option II still takes gradients apart from steps; a rate of zero moves nothing and is no error."""
     problem = p1()
@@ -299,6 +311,7 @@ def test_learning_rates_that_change_within_a_round_are_summed() -> None:
 # ---------------------------------------------------------------------- SCALLION, SCAFCOM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_scallion_without_compression_is_scaffold(fraction: float) -> None:
     one = run(p2(), plans.scallion(Identity(), 5, 1.0, 0.8, fraction), 50, 0.05)
@@ -306,6 +319,7 @@ def test_scallion_without_compression_is_scaffold(fraction: float) -> None:
     close(one, two)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan",
     [
@@ -377,12 +391,14 @@ def test_a_round_of_fedspeed_by_hand() -> None:
     close(run(problem, plans.fedspeed(2, 0.0, weight), 4, lr), w.expand(4, 1))
 
 
+@pytest.mark.slow
 def test_a_weak_proximal_term_leaves_the_bias_of_fedavg() -> None:
     weak = run(p1(), plans.fedspeed(5, 0.0, 1e-6), 200, 0.04)
     close(weak, run(p1(), plans.fedavg(5), 200, 0.04), 1e-4)
     assert float((weak - 3).abs().max()) > 0.05
 
 
+@pytest.mark.slow
 def test_admm_is_exact_and_its_multipliers_cancel() -> None:
     problem = few()
     sim = problem.simulate(plans.fed_admm(5, 1.0), 0.1)
@@ -397,6 +413,7 @@ def test_admm_is_exact_and_its_multipliers_cancel() -> None:
 # ---------------------------------------------------------------------- ProxSkip, games
 
 
+@pytest.mark.slow
 def test_proxskip_is_exact_and_its_shifts_cancel() -> None:
     problem = few()
     sim = problem.simulate(plans.proxskip(0.2, seed=3), 0.1)
@@ -408,12 +425,14 @@ def test_proxskip_is_exact_and_its_shifts_cancel() -> None:
     assert 0.1 < sim.engines[0].runners[0].rounds / sim.engines[0].step < 0.3
 
 
+@pytest.mark.slow
 def test_proxskip_with_a_certain_coin_is_sgd_on_the_mean_gradient() -> None:
     plan = Plan([Sync(signal="value")], plans.proxskip(1.0).corrections)
     close(run(p2(), plan, 30), p2().centralized(30, 0.1)[-1].expand(8, 5))
     close(run(p2(), plans.proxskip(1.0), 30), p2().centralized(30, 0.1)[-1].expand(8, 5))
 
 
+@pytest.mark.slow
 def test_proxskip_with_an_l1_norm_finds_the_sparse_optimum() -> None:
     """Compared with the proximal gradient method on the mean loss."""
     problem, l1 = few(), 0.1
@@ -441,6 +460,7 @@ def played(plan: Plan, steps: int) -> tuple[Tensor, Tensor]:
     return sim.stacked("x"), sim.stacked("y")
 
 
+@pytest.mark.slow
 def test_games_are_solved_exactly_with_proxskip_and_not_by_local_descent_ascent() -> None:
     a, b, c = 3.7 / 3, 1.5 / 3, 1.3 / 3  # x + a y + b = 0, a x - y + c = 0
     y = (c - a * b) / (1 + a * a)
@@ -456,6 +476,7 @@ def test_games_are_solved_exactly_with_proxskip_and_not_by_local_descent_ascent(
 # ---------------------------------------------------------------------- all together
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPOSED)
 def test_a_run_resumed_at_any_step_is_the_same(name: str) -> None:
     def simulation() -> Simulation:
@@ -557,6 +578,7 @@ def personal_run(alpha: float, learn: bool, plan: Plan) -> tuple[Simulation, lis
     return sim.run(40), nets
 
 
+@pytest.mark.slow
 def test_personal_models_stay_and_shared_ones_are_fedavg() -> None:
     plan = plans.apfl("shared.*", 4)
     sim, nets = personal_run(0.5, True, plan)
@@ -585,6 +607,7 @@ def test_the_shares_of_a_personal_model() -> None:
         Personal(torch.nn.ModuleDict({"shared": torch.nn.Linear(1, 1)}))
 
 
+@pytest.mark.slow
 def test_noise_that_all_hear_alike_does_not_add_up_in_the_multipliers() -> None:
     """Noisy messages, one noisy mean for all: the error after 200 rounds is what it was after 40."""
     problem = p2()

@@ -58,6 +58,7 @@ def still(n: int, d: int = 6) -> Quadratics:
 # ---------------------------------------------------------------------- plain gossip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.1, 0.05])
 def test_fixed_points(lr: float) -> None:
     ring = {order: plans.gossip(Ring(), order=order) for order in ("atc", "awc")}  # type: ignore[arg-type]
@@ -68,6 +69,7 @@ def test_fixed_points(lr: float) -> None:
     close(settle(ring["awc"], lr, steps, 3.0), awc, 1e-7)
 
 
+@pytest.mark.slow
 def test_fixed_points_in_numbers() -> None:
     atc = settle(plans.gossip(Ring()), 0.1, 200)
     awc = settle(plans.gossip(Ring(), order="awc"), 0.1, 200)
@@ -91,18 +93,21 @@ def test_awc_takes_the_gradient_before_and_the_step_after_mixing() -> None:
         close(sim.run(1).stacked(), W @ x - 0.1 * A @ (x - C.view(4, 1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lr", "error"), [(0.1, 0.1893), (0.05, 0.0995), (0.025, 0.0511)])
 def test_the_bias_is_proportional_to_the_learning_rate(lr: float, error: float) -> None:
     weights = settle(plans.gossip(Ring()), lr, int(10 / lr))
     assert float((weights - 3).abs().max()) == pytest.approx(error, abs=6e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("k", "error"), [(1, 0.0995), (2, 0.2019), (5, 0.4175), (10, 0.6213)])
 def test_the_bias_grows_with_the_local_steps(k: int, error: float) -> None:
     weights = settle(Plan([Sync(when=Every(k), topology=Ring())]), 0.05, 400)
     assert float((weights - 3).abs().max()) == pytest.approx(error, abs=6e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["atc", "cta", "awc"])
 def test_no_bias_where_all_minimisers_agree(order: Order) -> None:
     problem = Quadratics.scalar([1, 2, 3, 4], [2, 2, 2, 2])
@@ -110,6 +115,7 @@ def test_no_bias_where_all_minimisers_agree(order: Order) -> None:
     close(weights, torch.full((4, 1), 2.0), 1e-7)
 
 
+@pytest.mark.slow
 def test_the_complete_graph_is_centralized_sgd() -> None:
     expected = p2().centralized(25, sgd(0.05, 0.9))[-1].expand(8, 5)
     local = p2().simulate(plans.gossip(Complete()), 0.1).run(25).stacked()
@@ -163,6 +169,7 @@ def with_decay(plan: Plan, phases: int = 6, length: int = 50) -> Tensor:
     return sim.stacked()
 
 
+@pytest.mark.slow
 def test_adam_with_plain_gossip_has_a_wrong_limit_and_tracking_repairs_it() -> None:
     plain = with_decay(plans.gossip(Ring()))
     assert float(plain.mean()) == pytest.approx(2.2, abs=0.06), plain
@@ -179,6 +186,7 @@ def corrected(sim: Simulation, what: str) -> Tensor:
     return torch.stack([e.corrections[0].state()[what] for e in sim.engines])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "n"), [(Ring(), 4), (Torus(), 8), (RandomPairs(), 8)], ids=repr)
 def test_exact_diffusion_is_exact(topology: Topology, n: int) -> None:
     problem = p1() if n == 4 else p2()
@@ -191,6 +199,7 @@ def test_exact_diffusion_is_exact(topology: Topology, n: int) -> None:
     close(corrected(sim, "e0"), 0.1 * best, 1e-5)  # the step for the own data, undone
 
 
+@pytest.mark.slow
 def test_exact_diffusion_follows_its_recursion() -> None:
     """``x' = V (2 x - x_before - lr (g - g_before))`` with ``V = (I + W) / 2``, after ``x_1 = V (x_0 - lr g_0)``."""
     problem, lr, v = p2(), 0.1, Lazy(Ring()).matrix(8)
@@ -222,6 +231,7 @@ def test_exact_diffusion_with_several_steps_follows_its_recursion(k: int) -> Non
         close(sim.run(k).stacked(), x, 1e-11)
 
 
+@pytest.mark.slow
 def test_exact_diffusion_survives_a_drop_of_the_learning_rate() -> None:
     sim = p1().simulate(plans.gossip(Ring(), correction="exact_diffusion"), 0.1).run(300)
     for opt in sim.optimizers:
@@ -230,18 +240,21 @@ def test_exact_diffusion_survives_a_drop_of_the_learning_rate() -> None:
     assert worst < 1e-7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [2, 4])
 def test_exact_diffusion_with_local_steps_is_exact(k: int) -> None:
     plan = Plan([Sync(when=Every(k), topology=Lazy(Ring()))], [ExactDiffusion()])
     close(p1().simulate(plan, 0.05).run(500).stacked(), torch.full((4, 1), 3.0), 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.1, 0.2, 0.3, 0.4])
 def test_gradient_tracking_is_exact(lr: float) -> None:
     sim = p1().simulate(plans.gossip(Ring(), correction="gradient_tracking"), lr).run(150)
     close(sim.stacked(), torch.full((4, 1), 3.0), 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [Ring(), OnePeerExponential(), RandomPairs(), RoundRobin()], ids=repr)
 def test_trackers_sum_to_the_gradients(topology: Topology) -> None:
     problem = p2()
@@ -271,6 +284,7 @@ def test_gradient_tracking_follows_its_recursion() -> None:
 # ---------------------------------------------------------------------- compressed gossip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [Ring(), Torus(), Complete()], ids=repr)
 def test_differences_sent_whole_are_plain_gossip(topology: Topology) -> None:
     plain = p2().simulate(plans.gossip(topology), 0.1).run(40).stacked()
@@ -281,6 +295,7 @@ def test_differences_sent_whole_are_plain_gossip(topology: Topology) -> None:
 CODECS: list[Compressor] = [TopK(0.2), RandK(0.3), Sign(), Int8()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 def test_compressed_gossip_keeps_the_mean_and_agrees(codec: Compressor) -> None:
     problem = still(8, 40)
@@ -291,6 +306,7 @@ def test_compressed_gossip_keeps_the_mean_and_agrees(codec: Compressor) -> None:
     assert sim.distance() < 0.4 * before
 
 
+@pytest.mark.slow
 def test_copies_of_the_neighbors_stay_true() -> None:
     """``mixed = sum_j W_ij own_j`` on every rank after every step."""
     problem = p2()
@@ -304,6 +320,7 @@ def test_copies_of_the_neighbors_stay_true() -> None:
         close(memory("mixed"), Ring().matrix(8) @ memory("own"), 1e-7)
 
 
+@pytest.mark.slow
 def test_too_large_a_step_towards_the_copies_diverges() -> None:
     problem = still(8, 20)
     run: Callable[[float], float] = lambda gamma: (  # noqa: E731

@@ -122,6 +122,7 @@ def test_a_hook_that_is_registered_after_the_engine_is_seen():
         run.run(2)
 
 
+@pytest.mark.slow
 def test_masks_that_begin_later_are_warned_of():
     run = simulation(plans.demo()).run(3)
     masking(run.replicas[0]["b"])
@@ -204,6 +205,7 @@ class HalfFrozen(Regressor):
         return torch.optim.AdamW(groups, lr=0.01, weight_decay=0.0)
 
 
+@pytest.mark.slow
 def test_with_a_trainer_beside_ddp():
     def moved_by(strategy, masks):
         module, before = HalfFrozen(masks), HalfFrozen(masks)

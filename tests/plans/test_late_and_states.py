@@ -16,6 +16,7 @@ from tests.support.trajectories import close, path
 # ---------------------------------------------------------------------- SlowMo, post-local SGD
 
 
+@pytest.mark.slow
 def test_slowmo_follows_its_pseudo_code() -> None:
     live = path(p2(), plans.slowmo(4, 0.8, 0.6), 24, 0.05)
     x, start, u = (torch.zeros(8, 5, dtype=torch.float64) for _ in range(3))
@@ -41,6 +42,7 @@ def test_post_local_sgd_is_dense_first_and_rare_later() -> None:
 # ---------------------------------------------------------------------- CO2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mu", "clip", "penalty"), [(0.0, None, 1.0), (0.3, None, 2.0), (0.5, 0.02, 1.0)])
 def test_co2_follows_its_pseudo_code(mu: float, clip: float | None, penalty: float) -> None:
     live = path(p2(), plans.co2(3, 0.6, mu, clip, penalty), 21, 0.05)
@@ -79,6 +81,7 @@ def test_gap_aware_penalty_by_hand() -> None:
     assert step(2.0, 4.0) == pytest.approx([-2.0 - late, -3.0 - 2 * late])
 
 
+@pytest.mark.slow
 def test_without_delay_co2s_outer_step_is_slowmo() -> None:
     fresh = Plan([Sync(Every(4), outer=outer.LateMomentum(0.9, 0.4, None))])
     close(path(p2(), fresh, 24, 0.05), path(p2(), plans.slowmo(4, 0.9, 0.4), 24, 0.05))
@@ -86,6 +89,7 @@ def test_without_delay_co2s_outer_step_is_slowmo() -> None:
     close(path(p2(), plain, 24, 0.05), path(p2(), plans.local_sgd(4), 24, 0.05))
 
 
+@pytest.mark.slow
 def test_the_clip_clips() -> None:
     frozen = path(p2(), plans.co2(2, clip=0.0), 12, 0.1)
     assert float(frozen[::2].abs().max()) == 0.0
@@ -100,6 +104,7 @@ def test_the_clip_clips() -> None:
     assert torch.equal(loose, path(p2(), plans.co2(3, 0.5, clip=None), 24, 0.05))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sync")
 @pytest.mark.parametrize("mu", [0.0, 0.3, 0.6])
 def test_late_heavy_ball_is_stable_below_one_minus_momentum(mu: float) -> None:
@@ -144,6 +149,7 @@ def local_adam(h: int) -> Plan:
     return Plan([Sync(Every(h)), Sync(Every(h), "optimizer.exp_avg"), Sync(Every(h), "optimizer.exp_avg_sq")])
 
 
+@pytest.mark.slow
 def test_equal_periods_are_local_adam() -> None:
     assert plans.desloc(4, {"exp_avg": 4, "exp_avg_sq": 4}) == local_adam(4)
     never = plans.desloc(4, {"exp_avg": 10**6, "exp_avg_sq": 10**6})
@@ -175,11 +181,13 @@ def test_desloc_follows_its_pseudo_code() -> None:
     close(sim.stacked(), x.mean(0).expand(n, 5), 1e-9)
 
 
+@pytest.mark.slow
 def test_momentum_averaged_in_every_step_is_momentum_sgd_on_the_mean_gradient() -> None:
     plan = plans.desloc(1, {"momentum_buffer": 1})
     close(path(p2(), plan, 30, sgd(0.05, 0.8))[:, 2], p2().centralized(30, sgd(0.05, 0.8)))
 
 
+@pytest.mark.slow
 def test_desloc_sends_half_of_local_adam_and_170_times_less_than_data_parallel() -> None:
     shapes = {"x": (64, 64)}
     mine = forecast(plans.desloc(), 4, shapes, 1536).bytes[0]
@@ -192,6 +200,7 @@ def test_desloc_sends_half_of_local_adam_and_170_times_less_than_data_parallel()
     )
 
 
+@pytest.mark.slow
 def test_moments_drift_within_their_bounds() -> None:
     """Clipped gradients: ``|u_{t+K} - u_t| <= 2 rho (1 - beta1^K)`` and ``|v_{t+K} - v_t| <= rho^2 (1 - beta2^K)``."""
     rho, b1, b2, k = 0.1, 0.9, 0.99, 5
@@ -211,6 +220,7 @@ def test_moments_drift_within_their_bounds() -> None:
     assert 0.1 < tight <= 1.0
 
 
+@pytest.mark.slow
 def test_a_rank_that_lost_its_states_gets_those_of_the_others_back() -> None:
     """Averaged states reach whoever joins; with local states it stays apart for as long as they remember."""
 
@@ -276,6 +286,7 @@ def test_adopt_by_hand() -> None:
     assert float(x) == pytest.approx(-0.1 * (0.2 * g2 + 0.8 * u2) - 0.1 * (0.2 * g3 + 0.8 * u3), abs=1e-12)
 
 
+@pytest.mark.slow
 def test_quasi_hyperbolic_sgd_averaged_in_every_step_is_that_of_the_mean_gradient() -> None:
     def inner(ps: list[Tensor]) -> torch.optim.Optimizer:
         return MultiMomentumAdam(ps, 0.05, (0.9,), (0.7,), None, bias_correction=False)

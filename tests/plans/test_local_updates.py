@@ -58,18 +58,21 @@ def test_one_local_step_and_plain_averaging_is_sgd_on_the_mean_gradient() -> Non
     close(weights, expected.unsqueeze(1).expand(31, 8, 5))
 
 
+@pytest.mark.slow
 def test_one_local_step_and_outer_nesterov_is_nesterov_sgd_on_the_mean_gradient() -> None:
     plan = plans.diloco(1, outer_lr=1.0, outer_momentum=0.8)
     expected = p2().centralized(40, sgd(0.05, momentum=0.8, nesterov=True))
     close(path(p2(), plan, 40, 0.05)[:, 3], expected)
 
 
+@pytest.mark.slow
 def test_one_local_step_and_outer_heavy_ball_is_momentum_sgd_on_the_mean_gradient() -> None:
     plan = Plan([Sync(outer=HeavyBall(lr=1.0, momentum=0.8))])
     expected = p2().centralized(40, sgd(0.05, momentum=0.8))
     close(path(p2(), plan, 40, 0.05)[:, 7], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("h", [2, 7])
 def test_plain_outer_sgd_is_parameter_averaging(h: int) -> None:
     with_anchor = path(p2(), Plan([Sync(when=Every(h), signal="delta", outer=PLAIN)]), 29, 0.1)
@@ -105,6 +108,7 @@ def test_linear_invariance(momentum: float) -> None:
     close(merged, reference[-1].expand(4, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("h", [1, 4, 20])
 def test_fedavg_bias(h: int) -> None:
     """The fixed point is ``(sum B_i)^-1 sum B_i c_i`` with ``B_i = I - (I - eta A_i)^H``."""
@@ -232,6 +236,7 @@ def test_eager_with_one_worker_is_diloco_and_delayed_is_not() -> None:
     assert (run(OneRound(0.0)) - run(None)).abs().max() > 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mu", "share", "n", "bound"),
     [
@@ -262,6 +267,7 @@ def pairs(outer_: outer.Outer | None, h: int = 1) -> Plan:
     return Plan([Sync(when=Every(h), signal="value", topology=RandomPairs(seed=3), outer=outer_)])
 
 
+@pytest.mark.slow
 def test_pairs_with_plain_outer_sgd_are_gossip() -> None:
     close(path(p2(), pairs(PLAIN), 20, 0.1), path(p2(), pairs(None), 20, 0.1))
 
@@ -272,6 +278,7 @@ def test_a_single_pair_is_heavy_ball_diloco() -> None:
     close(path(problem, pairs(HeavyBall(0.7, 0.5), 4), 40, 0.1), path(problem, everybody, 40, 0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 5, 8])
 def test_the_mean_of_pairs_follows_heavy_ball_diloco(n: int) -> None:
     problem = same_curvature(n)
@@ -281,6 +288,7 @@ def test_the_mean_of_pairs_follows_heavy_ball_diloco(n: int) -> None:
     assert mine[-1].std(0).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_outer_momentum_over_pairs_has_a_bound() -> None:
     """Without gradients: 0.5 contracts at 16 workers, 0.9 runs apart, both at the rate 0.7."""
     start = torch.randn(16, 20, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

@@ -190,7 +190,7 @@ def muon_and_adamw(parameters: list[nn.Parameter]) -> Optimizer:
 
 
 @needs_muon
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_they_train_on_two_ranks_with_muon() -> None:
     data = regression()
     batch = data.dataset.tensors  # type: ignore[attr-defined]

@@ -52,16 +52,19 @@ def test_larger_groups_follow_the_same_pseudo_code(n: int, group: int) -> None:
         close(live[step], x)
 
 
+@pytest.mark.slow
 def test_equal_pulls_are_heavy_ball_over_pairs() -> None:
     single = Plan([Sync(Every(4), signal="value", topology=RandomPairs(), outer=HeavyBall(0.7, 0.5))])
     close(path(p2(), plans.noloco(4), 40, 0.1), path(p2(), single, 40, 0.1))
 
 
+@pytest.mark.slow
 def test_without_momentum_at_rate_one_it_is_gossip() -> None:
     gossip = Plan([Sync(Every(4), signal="value", topology=RandomPairs())])
     close(path(p2(), plans.noloco(4, 0.0, 1.0, 1.0), 40, 0.1), path(p2(), gossip, 40, 0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gamma", [0.2, 0.7, 1.1])
 def test_the_mean_follows_heavy_ball_diloco_whatever_the_pull(gamma: float) -> None:
     problem = same_curvature(6)
@@ -72,6 +75,7 @@ def test_the_mean_follows_heavy_ball_diloco_whatever_the_pull(gamma: float) -> N
     close(path(problem, over_all, 40, 0.1), path(problem, everybody, 40, 0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sync")
 @pytest.mark.parametrize(("alpha", "group"), [(0.5, 2), (0.9, 2), (0.9, 4)])
 def test_replicas_stay_together_up_to_the_bound(alpha: float, group: int) -> None:
@@ -90,6 +94,7 @@ def test_replicas_stay_together_up_to_the_bound(alpha: float, group: int) -> Non
     assert growth(1.4 * bound) > 2.0
 
 
+@pytest.mark.slow
 def test_growth_per_round_is_as_tabulated() -> None:
     """Of the squared distance: 0.69 at momentum 0.5 and rate 0.7, above one at 0.9, with 16 workers."""
     start = torch.randn(16, 2000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -133,6 +138,7 @@ def test_bytes_do_not_grow_with_the_workers() -> None:
         assert forecast(plans.noloco(10, gamma=0.3), n, shapes, 100).bytes == [10 * 4 * 100_000] * n
 
 
+@pytest.mark.slow
 def test_fragments_meet_in_pairs_of_their_own() -> None:
     plan = plans.noloco(6, fragments=3, overlap=2)
     assert [s.topology for s in plan] == [RandomPairs(0), RandomPairs(1), RandomPairs(2)]

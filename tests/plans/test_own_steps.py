@@ -108,6 +108,7 @@ def test_zeros_and_ties_do_not_move(n: int) -> None:
     assert moved.abs().tolist() == [0.125 * (n % 2)] * 2 + [0.0]
 
 
+@pytest.mark.slow
 def test_a_vote_takes_one_bit_there_and_ties_take_their_place_back() -> None:
     """With 8 ranks a chunk travels as bits, and its result as five digits to a byte: 1/25 of an all-reduce."""
 
@@ -256,6 +257,7 @@ def test_uncompressed_it_is_adam_until_the_variance_is_frozen(dense_steps: int) 
     near(simulation, *x.tolist())
 
 
+@pytest.mark.slow
 def test_frozen_adam_steps_each_tensor_as_if_it_were_alone() -> None:
     """Neighbors in a message have other betas, began later, or never had a gradient."""
     shapes = {"a": (2, 3), "b": (5,), "never": (3,), "late": (2, 2), "c": (), "quick": (3,)}
@@ -292,6 +294,7 @@ def test_elements_without_a_variance_do_not_move() -> None:
     assert abs(tiny) < 12 * 0.01 * 3.17
 
 
+@pytest.mark.slow
 def test_the_variance_freezes_by_itself() -> None:
     """It is compared every 1 / (1 - 0.9) = 10 steps, and not while the learning rate grows."""
 
@@ -342,6 +345,7 @@ def test_dion_by_numbers() -> None:
     torch.testing.assert_close(simulation.stacked()[0], from_there(1, mean).stacked()[0], rtol=0, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_dion_of_full_rank_is_orthogonal_and_leaves_the_rest_to_the_optimizer() -> None:
     """Its steps have singular values near 1 after some iterations; vectors and embeddings get the step of AdamW."""
     target = {
@@ -380,6 +384,7 @@ def test_names_are_chosen_by_several_patterns_or_by_none_of_them() -> None:
 # ---------------------------------------------------------------------- steps of random length
 
 
+@pytest.mark.slow
 def test_random_scaling_is_equal_on_all_ranks_and_after_a_resume() -> None:
     """Each step is that of SGD with momentum, times a number with the mean 1."""
 

@@ -14,6 +14,7 @@ from tests.support.properties import examples
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 
+@pytest.mark.slow
 @examples(100)
 @given(plan=plans)
 def test_a_plan_comes_back_from_its_text_its_pickle_and_its_identity(plan):
@@ -23,6 +24,7 @@ def test_a_plan_comes_back_from_its_text_its_pickle_and_its_identity(plan):
     assert difference(parsed(repr(plan)), plan, "plan") is None
 
 
+@pytest.mark.slow
 @examples(60)
 @given(plan=plans, other=plans)
 def test_stored_plans_differ_exactly_if_the_plans_do(plan, other):

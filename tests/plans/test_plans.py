@@ -36,6 +36,7 @@ def made(name: str) -> Simulation:
     return p2().simulate(plan, 0.04 if plain else momentum, n=N)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MADE)
 def test_it_trains(name: str) -> None:
     sim = made(name)
@@ -160,6 +161,7 @@ def test_single_merging_keeps_the_mean_and_ends_in_it() -> None:
     torch.testing.assert_close(sim.stacked(), start.mean(0).expand(8, 5), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_single_merging_without_gossip_is_lo_fi_and_with_a_full_window_is_every_step() -> None:
     rare = p2().simulate(plans.single_merge(10**6), 0.05).run(20).finish().stacked()
     torch.testing.assert_close(rare, p2().simulate(plans.lo_fi(), 0.05).run(20).finish().stacked(), rtol=0, atol=0)
@@ -182,6 +184,7 @@ def noisy_error(plan: Plan, steps: int, decay: bool) -> float:
     return float((sim.stacked() - problem.optimum()).square().sum(1).mean())
 
 
+@pytest.mark.slow
 def test_noise_makes_plain_tracking_diverge_and_robust_tracking_converge() -> None:
     from lightning_dopt.compress import Direct
 
@@ -195,6 +198,7 @@ def test_noise_makes_plain_tracking_diverge_and_robust_tracking_converge() -> No
     assert late < 0.1 * long
 
 
+@pytest.mark.slow
 def test_averaged_messages_carry_less_and_less_noise() -> None:
     still = p2()
     still.A.zero_()
@@ -209,6 +213,7 @@ def test_averaged_messages_carry_less_and_less_noise() -> None:
     assert exact.syncs[0].codec.static  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_averaged_with_exact_messages_is_plain_gossip() -> None:
     from lightning_dopt import Identity
 

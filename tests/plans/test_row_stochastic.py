@@ -242,6 +242,7 @@ def test_parts_compare_and_print() -> None:
 # ---------------------------------------------------------------------- the geometry
 
 
+@pytest.mark.slow
 def test_norms_are_those_of_the_definitions() -> None:
     lam = tensor([0.4, 0.8, 1.2, 1.6])  # sums to four
     x, m = still(4), NodeWeighted(Star(), [0.25] * 4).matrix(4) + 0.1
@@ -361,6 +362,7 @@ def by_hand(problem: Quadratics, w: Tensor, factors: Tensor, make: Callable, ste
     return torch.stack([x.detach() for x in xs])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [sgd(0.05), momentum_sgd, adamw], ids=["sgd", "momentum", "adamw"])
 def test_both_strategies_follow_their_recursion(make: Callable) -> None:
     ones, factors = torch.ones(4), 4 * tensor(TENTHS)
@@ -369,6 +371,7 @@ def test_both_strategies_follow_their_recursion(make: Callable) -> None:
     close(p1().simulate(LOSSES, make).run(25).stacked(), by_hand(p1(), doubly, factors, make, 25))
 
 
+@pytest.mark.slow
 def test_fixed_points_on_the_scalar_problem() -> None:
     lam = tensor(TENTHS)
     mixing = p1().simulate(MIXING, 0.05).run(400).stacked()
@@ -385,6 +388,7 @@ def fixed_point(problem: Quadratics, w: Tensor, factors: Tensor, lr: float) -> T
     return torch.linalg.solve(one - w @ torch.diag(1 - lr * a), lr * w @ (a * c))
 
 
+@pytest.mark.slow
 def test_bias_is_linear_in_the_learning_rate() -> None:
     w, doubly, one = NodeWeighted(Ring(), TENTHS).matrix(4), Ring().matrix(4), torch.ones(4)
     close(p1().simulate(MIXING, 0.05).run(400).stacked().squeeze(), fixed_point(p1(), w, one, 0.05), 1e-10)
@@ -395,6 +399,7 @@ def test_bias_is_linear_in_the_learning_rate() -> None:
         assert errors[2] < 2e-3
 
 
+@pytest.mark.slow
 def test_weighted_mixing_has_less_bias_on_the_degree_matched_star() -> None:
     n, shares = 8, matched(Star(), 8)
     g = torch.Generator().manual_seed(0)
@@ -414,6 +419,7 @@ def state(sim: Simulation, name: str) -> Tensor:
     return torch.stack([engine.corrections[-1].state()[name] for engine in sim.engines])
 
 
+@pytest.mark.slow
 @rules
 def test_exact_methods_reach_the_weighted_optimum(rule: str) -> None:
     """Over weighted mixing, and over weighted losses: 10/3 on every rank, without bias."""
@@ -435,6 +441,7 @@ def test_exact_methods_reach_the_weighted_optimum(rule: str) -> None:
     close(p1().simulate(losses, 0.05).run(300).stacked(), best.double(), 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [sgd(0.05), momentum_sgd, adamw], ids=["sgd", "momentum", "adamw"])
 @rules
 def test_strategies_coincide_for_equal_weights_over_the_same_matrix(rule: str, make: Callable) -> None:
@@ -445,6 +452,7 @@ def test_strategies_coincide_for_equal_weights_over_the_same_matrix(rule: str, m
     assert (rule == "metropolis") is mixing.equal(p2().simulate(Plan([Sync(topology=Star())]), make).run(20).stacked())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [sgd(0.05), momentum_sgd], ids=["sgd", "momentum"])
 def test_the_exact_weighted_mean_is_centralized_training_of_the_weighted_loss(make: Callable) -> None:
     problem, shares = p2(), random_shares(8, 5)
@@ -475,6 +483,7 @@ def with_adam(plan: Plan) -> float:
     return float(path.mean(0) @ tensor(plan.means(4)))
 
 
+@pytest.mark.slow
 def test_adam_loses_the_weights_of_the_losses_and_keeps_those_of_the_mixing() -> None:
     """On four ranks with minimum 3 of the plain loss and 10/3 of the weighted one."""
     mean, plain = WeightedMean(TENTHS), Plan([Sync(topology=Complete())])
@@ -566,6 +575,7 @@ def test_warnings_about_lost_weights() -> None:
 # ---------------------------------------------------------------------- recipe, benchmark, command line
 
 
+@pytest.mark.slow
 def test_the_algebra_is_the_engine() -> None:
     problem = recipe.LeastSquares(6, seeds=2, steps=25)
     case = recipe.Case("grid", Grid(), random_shares(6, 1))
@@ -577,6 +587,7 @@ def test_the_algebra_is_the_engine() -> None:
         close(outcome.losses, recipe.recursion(problem, Grid().matrix(6), 6 * lam, lam))
 
 
+@pytest.mark.slow
 def test_orderings_of_the_two_strategies() -> None:
     """At least ten times less error on the degree-matched star, 1.5 times on random graphs, none for equal weights."""
     problem = recipe.LeastSquares(16, seeds=3, steps=300)
@@ -590,6 +601,7 @@ def test_orderings_of_the_two_strategies() -> None:
     assert ring.mixing == pytest.approx(ring.losses, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_the_recipe_prints_and_draws(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     outcomes = recipe_main.main(["-n", "6", "--seeds", "1", "--steps", "8", "--format", "svg", "--out", str(tmp_path)])
     printed = capsys.readouterr().out
@@ -603,6 +615,7 @@ def test_the_recipe_prints_and_draws(tmp_path: Path, capsys: pytest.CaptureFixtu
         assert (tmp_path / f"{name}.svg").read_text().startswith("<?xml")
 
 
+@pytest.mark.slow
 def test_the_benchmark_counts(capsys: pytest.CaptureFixture[str]) -> None:
     row_vs_doubly.main(["-n", "8", "--draws", "2", "--seeds", "1", "--steps", "120"])
     lines = capsys.readouterr().out.splitlines()
@@ -636,6 +649,7 @@ def test_the_benchmark_with_pictures_equals_the_engine(strategy: str) -> None:
         close(sim.stacked(name), own, 1e-6)
 
 
+@pytest.mark.slow
 def test_the_benchmark_with_pictures_counts(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "found.json"
     options = ["-n", "4", "--draws", "1", "--seeds", "1", "--steps", "25", "--batch", "4"]
@@ -650,6 +664,7 @@ def dopt(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     return capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_command_line_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = dopt(capsys, "star", "-n", "16", "--lambda", "degree", "--lambda-rule", "paper")
     assert re.search(r"own rate per round +0\.9375 +0\.8\n", text)

@@ -118,6 +118,7 @@ def test_one_fragment_without_overlap_is_diloco_bit_for_bit() -> None:
     assert all(torch.equal(sim.stacked(name), ref.stacked(name)) for name in SHAPES)
 
 
+@pytest.mark.slow
 def test_fragments_do_not_change_what_separable_problems_do() -> None:
     """With offset 0 and plain SGD inside a fragment is DiLoCo of that fragment; others change nothing for it."""
     cut = mosaic_simulation(plans.streaming_diloco(6, 3, overlap=2, codec=Identity()), 4).run(40)
@@ -137,6 +138,7 @@ def test_offsets_are_even_and_distinct() -> None:
         assert min(gaps) >= 1
 
 
+@pytest.mark.slow
 def test_live_weights_that_keep_everything_train_on_their_own() -> None:
     alone = mosaic_simulation(Plan(), 4).run(30)
     sim = mosaic_simulation(plans.streaming_diloco(6, 3, overlap=2, alpha=1.0), 4).run(30)
@@ -157,6 +159,7 @@ def test_a_fragment_is_the_mean_at_its_own_steps() -> None:
             torch.testing.assert_close(sim.stacked(name)[2], alone.stacked(name).mean(0), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_anchors_agree_after_every_apply_and_live_weights_do_not() -> None:
     sim = mosaic_simulation(plans.streaming_diloco(4, 2, overlap=2), 4)
     for _ in range(15):
@@ -189,6 +192,7 @@ def test_four_bits_send_4_h_times_less_than_data_parallel_training_in_bf16(h: in
     assert (mine.bytes[0] - scales) * 4 * h * 6 == ddp.bytes[0] * sends  # six would be two whole rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 4])
 def test_streaming_over_random_pairs_with_four_bits_trains(n: int) -> None:
     """Fragments, gossip and coded differences in one plan: close to the exact optimum's neighborhood."""
@@ -217,6 +221,7 @@ def test_fragments_of_eager_updates_follow_their_own_rounds() -> None:
         assert torch.equal(cut.stacked(name), whole.stacked(name)) == (name in first)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sync")
 def test_more_in_flight_share_follows_the_mean_more_closely() -> None:
     """Rate 0.7 and momentum 0.9 a round late: w = 0 runs away, an own share stays bounded, w = 1 converges in the mean."""

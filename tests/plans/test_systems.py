@@ -100,6 +100,7 @@ def test_phases_are_their_compressors_in_turn() -> None:
     close(residual - sim.stacked()[0], 5 * g.mean(0), 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Phases([Int8()], []), Phases([Sign(), Int8()], [1])], ids=repr)
 def test_one_phase_and_the_last_phase_are_the_compressor(codec: Phases) -> None:
     x = torch.randn(40, generator=torch.Generator().manual_seed(1))
@@ -181,6 +182,7 @@ def test_inside_the_residual_keeps_the_rate_of_its_own_step() -> None:
     assert float((outside.stacked()[0] - x).abs().max()) > 0.05
 
 
+@pytest.mark.slow
 def test_inside_and_outside_agree_while_the_rate_stays() -> None:
     codecs = [ErrorFeedback(TopK(0.4), lr_inside=inside) for inside in (True, False)]
     close(*(after(gradients(codec)) for codec in codecs), 1e-6)
@@ -194,6 +196,7 @@ def test_a_rate_of_zero_does_no_harm() -> None:
 # ---------------------------------------------------------------------- DGC and GMF
 
 
+@pytest.mark.slow
 def test_dgc_of_everything_is_momentum_sgd() -> None:
     for nesterov in (False, True):
         plan = plans.dgc(1.0, 0.9, nesterov, masking=False, warmup=())
@@ -227,11 +230,13 @@ def test_dgc_clips_each_rank_to_its_share() -> None:
     close(pushed(plans.dgc(1.0, 0.0, warmup=(), clip=2.0), small, 1, sgd(1.0)).stacked()[0], -small.mean(0), 1e-9)
 
 
+@pytest.mark.slow
 def test_gmf_without_fusion_is_dgc() -> None:
     for codec in (TopK(0.4), BlockTopK(0.4, 4), Compose(TopK(0.4), Int8())):
         assert torch.equal(after(gradients(GMF(codec, fusion=0.0))), after(gradients(DGC(codec))))
 
 
+@pytest.mark.slow
 def test_with_fusion_ranks_choose_alike() -> None:
     def union(fusion: float) -> int:
         """Elements that any rank sends in the last of some steps, of 4 ranks that send 10 each."""
@@ -243,6 +248,7 @@ def test_with_fusion_ranks_choose_alike() -> None:
     assert union(0.9) < union(0.5) < union(0.0) <= 40
 
 
+@pytest.mark.slow
 def test_fusion_that_sends_the_same_for_ever_is_refused_and_less_of_it_drains() -> None:
     """With all the say the shared momentum chooses what it holds: what was not sent at the start is never sent."""
     for fusion in (1.0, [0.0, 1.0]):
@@ -261,6 +267,7 @@ def test_fusion_that_sends_the_same_for_ever_is_refused_and_less_of_it_drains() 
     assert waiting(0.9, 200) == pytest.approx(200)
 
 
+@pytest.mark.slow
 def test_fusion_rises_from_phase_to_phase() -> None:
     """Round by round as with the fusion of its phase, the memory going on."""
     steps = 8
@@ -292,6 +299,7 @@ DRAIN = [
 DRAIN += [DCTTopK(0.25), LowRank(2, 0.5), Sign(), Phases([TopK(0.1), RandK(0.25)], [20]), DenseBelow(TopK(0.25), 8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", DRAIN, ids=repr)
 def test_a_residual_drains(codec: Compressor) -> None:
     """``||e|| <= 2 / delta ||g||`` for gradients that never change; with positions that never change it would be 100."""
@@ -382,6 +390,7 @@ def test_what_travels_whole_has_plain_momentum_although_sent_momentum_is_cleared
     close(sim.stacked("norm")[1], x, 1e-5)
 
 
+@pytest.mark.slow
 def test_diana_learns_small_tensors_and_large_ones_at_one_pace() -> None:
     """The shift's share is that of the compressor, also where it does not see all tensors."""
     codec = RandK(0.1)
@@ -442,6 +451,7 @@ class Matrices:
         return Simulation(plan, self.n, lambda rank: {"x": start}, backward, sgd(lr)).run(steps)
 
 
+@pytest.mark.slow
 def test_powersgd_is_the_published_algorithm() -> None:
     """Written from the paper, with the same first ``Q``: the best start is to take it from the first step of ours."""
     problem, r = Matrices(), 2
@@ -463,10 +473,12 @@ def test_powersgd_is_the_published_algorithm() -> None:
     close(memory_of(sim, 2)["residual"].view(12, 9), e[2], 1e-9)
 
 
+@pytest.mark.slow
 def test_powersgd_at_full_rank_is_sgd() -> None:
     close(*(Matrices().run(p, 20).stacked() for p in (plans.powersgd(9, min_ratio=0.01), gradients(Identity()))), 1e-9)
 
 
+@pytest.mark.slow
 def test_the_mean_of_all_residuals_is_all_that_matters_to_powersgd() -> None:
     one = Matrices().run(plans.powersgd(2, min_ratio=0.5), 10)
     other = Matrices().run(plans.powersgd(2, min_ratio=0.5), 10)
@@ -481,6 +493,7 @@ def test_the_mean_of_all_residuals_is_all_that_matters_to_powersgd() -> None:
 # ---------------------------------------------------------------------- few levels
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan", [plans.terngrad(clip=0.0, block=64), plans.qsgd(3, 64, None)], ids=["terngrad", "qsgd"]
 )
@@ -509,6 +522,7 @@ def test_a_vote_is_the_sign_of_the_sum_of_signs() -> None:
 # ---------------------------------------------------------------------- shifts
 
 
+@pytest.mark.slow
 def test_weights_by_smoothness_change_nothing_in_ef21() -> None:
     """EF21-W as published, with unequal weights, against EF21: top-k scales with its input."""
     problem, w = p2(), torch.arange(1.0, 9.0, dtype=torch.float64) / 36
@@ -530,6 +544,7 @@ def heterogeneous() -> Quadratics:
     return Quadratics(curvature, torch.linalg.solve(curvature, b))
 
 
+@pytest.mark.slow
 def test_only_shifts_reach_the_optimum_of_unequal_data() -> None:
     problem, top = heterogeneous(), TopK(0.1)
     best = problem.optimum()
@@ -565,6 +580,7 @@ SAFE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAFE)
 def test_the_oracle_separates_every_memory_from_none(name: str) -> None:
     lr = 0.02 if name in ("dgc", "gmf", "scafcom") else 0.05
@@ -592,6 +608,7 @@ def scaffold_by_hand(problem: Quadratics, rounds: int, steps: int, lr: float, al
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [1.0, 0.3])
 def test_scaffold_is_the_published_recursion(alpha: float) -> None:
     plan = plans.scallion(Identity(), 5, alpha, 1.0)
@@ -601,10 +618,12 @@ def test_scaffold_is_the_published_recursion(alpha: float) -> None:
         assert torch.equal(p2().simulate(plans.scaffold(5), 0.02).run(60).stacked(), sim.stacked())
 
 
+@pytest.mark.slow
 def test_scaffold_with_one_step_is_sgd() -> None:
     close(after(plans.scaffold(1)), after(gradients(Identity())), 1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "steps"),
     [
@@ -736,6 +755,7 @@ def suited(plan: Plan) -> Optimizer:
     return sgd(0.05) if any(isinstance(c, Scaffold) for c in plan.corrections) else momentum_sgd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
 def test_resume_is_exact(name: str) -> None:
     plan = EVERY[name]

@@ -120,6 +120,7 @@ def test_the_user_can_vouch_for_a_tensor() -> None:
     assert module.center.tolist() == [5.0] * 4
 
 
+@pytest.mark.slow
 def test_relora_merges_its_adapters() -> None:
     def merged(callback: DifferentialPrivacy | None) -> Tensor:
         torch.manual_seed(0)
@@ -144,6 +145,7 @@ class Checkpointed(Regressor):
         return (self.net[2](hidden) - batch[1]).square().mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_activation_checkpointing_changes_nothing(reentrant: bool) -> None:
     options = {"noise_multiplier": 0.0, "max_grad_norm": 0.3}
@@ -188,6 +190,7 @@ def test_a_step_cannot_mix_samples_in_place() -> None:
     assert torch.equal(module.net[0].weight, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hook", IN_BATCHES)
 def test_a_loss_must_not_read_what_an_attribute_remembers(hook: str) -> None:
     class Centered(Regressor):
@@ -217,6 +220,7 @@ def test_an_optimizer_does_not_get_the_loss() -> None:
     assert [math.isnan(loss) for loss in losses] == [True, True]
 
 
+@pytest.mark.slow
 def test_dropout_leaves_no_trace_in_the_generators() -> None:
     states = []
     for scale in (1, 2):
@@ -281,6 +285,7 @@ def test_refusals(reason: str) -> None:
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_a_trainer_is_left_as_it_was_and_fits_again() -> None:
     callback, module = private(), Regressor()
     fitted = trainer("auto", 1, callbacks=[callback], max_steps=2)
@@ -308,6 +313,7 @@ def test_a_known_seed_counts_as_no_sampling() -> None:
     assert callback.epsilon == pytest.approx(spent(2.0, 1.0, 6, 1e-3))
 
 
+@pytest.mark.slow
 def test_noise_from_a_seed_protects_nothing() -> None:
     data, callback = poisson(), private(noise_multiplier=2.0, at_once=32, seed=1)
     with pytest.warns(match="can subtract the noise"):
@@ -373,6 +379,7 @@ class Clamps(Regressor):
         self.net[0].weight.data.clamp_(-0.3, 0.3)
 
 
+@pytest.mark.slow
 def test_messages_of_two_ranks(tmp_path: Any) -> None:
     sends = {
         "all_gather": lambda module, x: module.all_gather(x),
@@ -423,6 +430,7 @@ def test_messages_of_two_ranks(tmp_path: Any) -> None:
     on_ranks(job, timeout=200)
 
 
+@pytest.mark.slow
 def test_options_of_stock_ddp() -> None:
     def job(rank: int) -> None:
         plain = run(None, strategy="ddp", devices=2, max_steps=3)[0]

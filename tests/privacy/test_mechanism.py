@@ -97,6 +97,7 @@ def test_a_sample_moves_the_sum_by_at_most_the_bound(changes: bool) -> None:
         assert float((clipped(module, extreme, 0.3, since=since) - before).norm()) <= 0.3 * (1 + 1e-5)
 
 
+@pytest.mark.slow
 def test_noise_has_the_stated_deviation() -> None:
     for accumulate in (1, 3):
         weights, _ = run(DifferentialPrivacy(3.0, 0.5, 1e-3), Still(), accumulate_grad_batches=accumulate, max_steps=4)
@@ -109,6 +110,7 @@ def test_noise_has_the_stated_deviation() -> None:
 # ---------------------------------------------------------------------- Diff2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 64])
 def test_changes_without_noise_and_bound_add_up_to_the_gradient(at_once: int) -> None:
     plain, _ = run(None, Odd(), regression(batch=32))
@@ -125,6 +127,7 @@ def test_the_noise_of_a_change_follows_the_step() -> None:
     assert float((estimates[1] - estimates[0]).std()) == pytest.approx(expected, rel=0.03)
 
 
+@pytest.mark.slow
 def test_gradients_and_changes_share_one_budget() -> None:
     """Zero-concentrated privacy: a message with noise ``z`` costs ``1 / (2 z^2)``."""
     steps, gradients, rho, share = 12, 3, 0.2, 0.4
@@ -157,6 +160,7 @@ def test_without_sampling_the_budget_is_that_of_one_gaussian(noise: float, steps
     assert delta(epsilon) <= 1e-5 < delta(0.85 * epsilon)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, None])
 def test_poisson_sampling(seed: int | None) -> None:
     sampler = PoissonSampler(range(100, 500), 64, seed=seed, length=400)
@@ -177,6 +181,7 @@ def test_poisson_sampling(seed: int | None) -> None:
 # ---------------------------------------------------------------------- the budget
 
 
+@pytest.mark.slow
 def test_an_epoch_of_an_ordinary_loader_is_one_step() -> None:
     private = DifferentialPrivacy(2.0, 1.0, 1e-3)
     _, fitted = run(private, max_steps=20)  # 8 batches in an epoch
@@ -184,6 +189,7 @@ def test_an_epoch_of_an_ordinary_loader_is_one_step() -> None:
     assert float(fitted.callback_metrics["privacy/epsilon"]) == pytest.approx(private.epsilon)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampled", [False, True])
 def test_the_budget_ends_training(sampled: bool) -> None:
     data = poisson() if sampled else regression(64)
@@ -197,6 +203,7 @@ def test_the_budget_ends_training(sampled: bool) -> None:
         run(private, data=data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sampled", "estimator"), [(False, None), (True, None), (True, Diff2(0.1, restart_every=4))])
 def test_a_run_with_a_seed_resumes_exactly(sampled: bool, estimator: Diff2 | None, tmp_path: Path) -> None:
     def fit(steps: int, **options: Any) -> tuple[Tensor, DifferentialPrivacy]:
@@ -283,6 +290,7 @@ def test_refusals(reason: str) -> None:
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_one_after_the_other_works_for_every_module() -> None:
     plain, _ = run(None, Decides(), regression(batch=1, samples=8))
     private, _ = run(DifferentialPrivacy(**OFF | {"at_once": 1}), Decides(), regression(batch=1, samples=8))
@@ -292,6 +300,7 @@ def test_one_after_the_other_works_for_every_module() -> None:
 # ---------------------------------------------------------------------- ranks
 
 
+@pytest.mark.slow
 def test_two_ranks() -> None:
     def job(rank: int) -> dict[str, Tensor]:
         data = regression(samples=31)

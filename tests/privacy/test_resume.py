@@ -40,6 +40,7 @@ class Fails(Regressor):
             raise RuntimeError("the fifth step is sent, and lost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [lambda: "auto", replicas], ids=["one device", "replicas"])
 def test_repeated_steps_have_new_noise(strategy: Any, tmp_path: Path) -> None:
     first, _ = run(private(), Still(), strategy=strategy(), savers=saver(tmp_path), max_steps=5)
@@ -47,6 +48,7 @@ def test_repeated_steps_have_new_noise(strategy: Any, tmp_path: Path) -> None:
     assert abs(float(torch.corrcoef(torch.stack([first[-1] - first[-2], again[-1] - again[-2]]))[0, 1])) < 0.06
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("journal", ["kept", "moved along", "lost", "damaged"])
 def test_steps_after_the_checkpoint_are_counted(journal: str, tmp_path: Path) -> None:
     folder = tmp_path / "run"
@@ -65,6 +67,7 @@ def test_steps_after_the_checkpoint_are_counted(journal: str, tmp_path: Path) ->
         assert callback.epsilon == pytest.approx(spent(2.0, poisson().sampler.rate, sent + 4 * resumes, 1e-3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "epochs"), [("continues", 1), ("went on", 2), ("main file alone", 2), ("other batches", 2), ("stock", 2)]
 )
@@ -81,6 +84,7 @@ def test_an_epoch_counts_again_if_it_may_repeat_samples(case: str, epochs: int, 
     assert resumed.budget.history == [[2.0, 1.0, epochs]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampled", [False, True])
 def test_the_noise_follows_from_the_budget_also_after_a_failure(sampled: bool, tmp_path: Path) -> None:
     def fit(module: Any, **options: Any) -> DifferentialPrivacy:
@@ -114,6 +118,7 @@ def same(one: Any, other: Any) -> bool:
     return torch.equal(one, other) if isinstance(one, torch.Tensor) else one == other
 
 
+@pytest.mark.slow
 def test_sites_resume_from_their_own_disks_and_no_file_has_a_secret(tmp_path: Path) -> None:
     def job(rank: int) -> list[Any]:
         os.makedirs(tmp_path / str(rank))
@@ -145,6 +150,7 @@ def test_sites_resume_from_their_own_disks_and_no_file_has_a_secret(tmp_path: Pa
     assert all(map(same, first, second))  # so neither holds anything that only its rank knows
 
 
+@pytest.mark.slow
 def test_the_parent_of_forked_ranks_knows_their_budget() -> None:
     gc.freeze()
     callback, ends = private(), []

@@ -56,6 +56,7 @@ def test_statistics_and_inputs_are_left_alone_and_no_radius_changes_nothing() ->
     assert any(not torch.equal(b, old) for b, old in zip(net.buffers(), before, strict=True))
 
 
+@pytest.mark.slow
 def test_federated_adversarial_learning_finds_the_robust_regression() -> None:
     """With ``|w x - y|`` within a radius the worst case is ``(|w x - y| + radius |w|)^2``; radius 0 is FedAvg."""
     xs, ys = torch.tensor([1.0, 2.0]).double(), torch.tensor([1.5, 2.5]).double()

@@ -18,6 +18,7 @@ def one(problem: bilevel.Quadratics, seed: int) -> Quadratic:
     return Quadratic(*(getattr(problem, name)[-1, seed] for name in "ABbCc"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", get_args(bilevel.Method))
 def test_the_algebra_equals_the_engine(method: bilevel.Method) -> None:
     problem = bilevel.Quadratics(5, [0.0, 1.0], seeds=2)

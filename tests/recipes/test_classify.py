@@ -164,7 +164,7 @@ def test_a_trained_head_stays_only_for_its_own_classes() -> None:
         assert torch.equal(module.model.classifier.weight, head) == stays
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "lora"), [("slow_link", 0), ("sharded", 2)])
 def test_ranks_with_different_classes(strategy: str, lora: int) -> None:
     if strategy == "sharded":
@@ -186,7 +186,7 @@ def test_ranks_with_different_classes(strategy: str, lora: int) -> None:
         assert metrics["val/acc"] > 0.7
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sites_of_a_bucket_agree_on_the_classes() -> None:
     save_bert()
     val = save_rows("a.jsonl", ["cat", "dog"])

@@ -84,6 +84,7 @@ def test_a_language_model_is_tested_and_answers_prompts(kind):
         assert [row["prediction"] for row in predictions(f"{source} --max_new_tokens 4")] == expected
 
 
+@pytest.mark.slow
 def test_text_stays_text_in_a_spreadsheet():
     save_bert(kind="BertForSequenceClassification", id2label={0: "=a", 1: "=b"})
     guarded = ["=1+1", "+49 30", "- item", "@name", "007", "1E5", "3-4", "12345678901234567"]
@@ -100,6 +101,7 @@ def test_text_stays_text_in_a_spreadsheet():
     assert [row["text"] for row in predictions("bert in.csv")] == guarded + plain
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "said"),
     [
@@ -119,7 +121,7 @@ def test_mistakes_get_one_line(line, said, capsys):
     assert said in refusal(line, capsys)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_two_ranks_count_each_example_once():
     save_photos()
 

@@ -51,6 +51,7 @@ def test_a_wrong_option_is_one_line(words, capsys):
     assert words.split()[0].lstrip("-") in line
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_the_classifier_learns_digits_that_it_has_not_seen():
     assert [len(digits(split)[1]) for split in ("train", "test", "all")] == [1437, 360, 1797]

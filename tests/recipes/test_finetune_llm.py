@@ -25,7 +25,7 @@ from tests.support.tiny_lm import CausalLM, TextData, finetune, save_chats, save
 from tests.support.trainer_tools import flat, on_ranks, trainer
 from tests.support.versions import RESUMES, SPLIT_MODELS
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +146,11 @@ def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_pa
 
 @pytest.mark.parametrize(
     ("strategy", "kind", "lora"),
-    [("slow_link", "gpt2", 2), pytest.param("ddp", "llama", 0, marks=RESUMES), ("sharded", "gpt2", 2)],
+    [
+        pytest.param("slow_link", "gpt2", 2, marks=pytest.mark.smoke),
+        pytest.param("ddp", "llama", 0, marks=RESUMES),
+        ("sharded", "gpt2", 2),
+    ],
 )
 def test_sigterm_saves_and_the_same_run_continues_bit_for_bit(strategy, kind, lora, chats, tmp_path, request) -> None:
     name = request.getfixturevalue(kind)
@@ -257,7 +261,6 @@ def test_bad_input_is_refused_in_one_line(words, said, llama, chats, tmp_path, m
 
 
 @pytest.mark.pretrained
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_command_trains_a_pretrained_model_that_peft_loads(tmp_path: Path) -> None:
     import peft

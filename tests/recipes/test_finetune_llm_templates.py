@@ -119,6 +119,7 @@ def template_with(content, arguments, end, markers, starts, prompts):
     return f"{'<s>' * starts}{{% for m in messages %}}{turn}{{% endfor %}}{prompt}"
 
 
+@pytest.mark.slow
 @examples(60)
 @given(TRAITS, st.lists(ANSWERS, min_size=1, max_size=3))
 def test_each_answer_is_trained_on_whole_once_and_with_its_end(traits, answers) -> None:

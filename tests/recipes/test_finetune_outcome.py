@@ -43,6 +43,7 @@ def export(name: str = "base", path: str = "chats.jsonl", **options):
 # ---------------------------------------------------------------------- length
 
 
+@pytest.mark.slow
 def test_the_command_trains_the_steps_that_it_is_given_and_validates_the_last() -> None:
     options = "--model.name base --model.samples 0 --data.path chats.jsonl --trainer.devices 1 --trainer.max_steps 7"
     main(["fit", "-c", "llm/finetune", *options.split()])
@@ -50,6 +51,7 @@ def test_the_command_trains_the_steps_that_it_is_given_and_validates_the_last() 
         assert [int(row["step"]) + 1 for row in csv.DictReader(file) if row["val/loss"]] == [1, 2, 4, 6, 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("default", "given", "validated"),
     [
@@ -74,6 +76,7 @@ def test_a_given_length_wins_and_its_end_is_validated(default: dict, given: dict
     assert (made.should_stop, made.check_val_every_n_epoch) == (False, given.get("check_val_every_n_epoch", 1))
 
 
+@pytest.mark.slow
 def test_a_run_without_validation_does_not_count_as_stopped() -> None:
     assert not finetune("base", "chats.jsonl", data={"val_fraction": 0.0}, max_steps=1).trainer.should_stop
 
@@ -81,6 +84,7 @@ def test_a_run_without_validation_does_not_count_as_stopped() -> None:
 # ---------------------------------------------------------------------- the pretrained model
 
 
+@pytest.mark.slow
 def test_weights_that_would_be_lost_or_random_are_refused() -> None:
     weights = load_file("base/model.safetensors")
     save_file(
@@ -102,6 +106,7 @@ def test_weights_that_would_be_lost_or_random_are_refused() -> None:
         CausalLM("base")
 
 
+@pytest.mark.slow
 def test_a_model_whose_class_skips_its_vision_tower_is_refused() -> None:
     if not hasattr(transformers, "Qwen3_5Config"):
         pytest.skip("this transformers has no such model")
@@ -117,6 +122,7 @@ def test_a_model_whose_class_skips_its_vision_tower_is_refused() -> None:
 # ---------------------------------------------------------------------- the export
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [0, 8])
 def test_the_export_stops_after_its_answer(lora: int) -> None:
     import peft
@@ -136,6 +142,7 @@ def test_the_export_stops_after_its_answer(lora: int) -> None:
     assert tokenizer.decode(new) == "y<|end|>" + "<|eos|>" * bool(lora)
 
 
+@pytest.mark.slow
 def test_a_head_that_the_configuration_calls_tied_is_exported_as_trained() -> None:
     weights = load_file("base/model.safetensors")
     save_file(weights | {"lm_head.weight": torch.randn(259, 16)}, "base/model.safetensors")
@@ -143,6 +150,7 @@ def test_a_head_that_the_configuration_calls_tied_is_exported_as_trained() -> No
     assert torch.equal(logits(transformers.AutoModelForCausalLM.from_pretrained("out")), logits(trained))
 
 
+@pytest.mark.slow
 @needs("transformers", "4.50", "Gemma 3")
 def test_a_model_for_pictures_keeps_its_processor_and_the_template_of_that() -> None:
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
@@ -160,6 +168,7 @@ def test_a_model_for_pictures_keeps_its_processor_and_the_template_of_that() -> 
     assert transformers.AutoTokenizer.from_pretrained("out").chat_template == CHATML
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_release_continues_on_rows_as_they_are_read_now() -> None:
     export(max_steps=1)
     saved = torch.load("saves/last.ckpt")
@@ -172,7 +181,7 @@ def test_a_run_of_an_earlier_release_continues_on_rows_as_they_are_read_now() ->
 # ---------------------------------------------------------------------- sites
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sites_agree_on_the_template_and_export_it_although_the_first_has_texts() -> None:
     def site(name: str, path: str, steps: int, **model) -> None:
         strategy = dopt.SiteStrategy(str(Path("run").absolute()), name=name)
@@ -192,6 +201,7 @@ def test_sites_agree_on_the_template_and_export_it_although_the_first_has_texts(
 # ---------------------------------------------------------------------- dopt data
 
 
+@pytest.mark.slow
 def test_dopt_data_shows_the_examples_without_the_weights(capsys: pytest.CaptureFixture[str]) -> None:
     Path("base/model.safetensors").unlink()
     Path("rows").mkdir()
@@ -221,7 +231,7 @@ def test_dopt_data_shows_the_examples_without_the_weights(capsys: pytest.Capture
     assert "such as -c llm/finetune or vision/finetune" in capsys.readouterr().err
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [pytest.param("sharded", marks=SHARDS), "pipeline", "zeroth_order"])
 def test_the_validation_before_training_is_that_of_the_pretrained_model(strategy: str) -> None:
     def job(rank):

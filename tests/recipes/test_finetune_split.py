@@ -31,7 +31,7 @@ from tests.support.versions import SPLIT_MODELS
 
 memory = pytest.importorskip("lightning_dopt.recipes.llm.finetune.memory")
 speeds = pytest.importorskip("lightning_dopt.recipes.llm.finetune.speeds")
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore"), SPLIT_MODELS]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore"), SPLIT_MODELS]
 MIDDLE = ["model.layers.2"]
 
 

@@ -133,6 +133,7 @@ def test_a_tiff_is_upright_in_every_orientation(mode: str) -> None:
         assert np.array_equal(reading.read("a.tif", bits=8).convert("L"), upright), tag
 
 
+@pytest.mark.slow
 def test_the_guide_reads_deep_and_turned_pictures_as_training_does(capsys) -> None:
     ramp = np.arange(0, 4096, 4, dtype=np.uint16).reshape(32, 32)
     save("train/a/1.tif train/b/2.png", pixels=ramp)
@@ -152,6 +153,7 @@ def test_the_guide_reads_deep_and_turned_pictures_as_training_does(capsys) -> No
     assert "3 of 3 images are nearly black" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_export_of_an_export_keeps_the_arguments_of_its_network() -> None:
     save("a/1 a/2 b/3 b/4", pixels=np.arange(192, dtype=np.uint8).reshape(8, 8, 3))
     for folder in ("first", "second"):
@@ -162,7 +164,7 @@ def test_the_export_of_an_export_keeps_the_arguments_of_its_network() -> None:
     assert torch.equal(timm.create_model("local-dir:second", pretrained=True).eval()(images), module.eval()(images))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_site_with_other_classes_is_refused_unless_all_name_them() -> None:
     def site(run: str, name: str, steps: int, **options) -> None:
         made = trainer(dopt.SiteStrategy(str(Path(run).absolute()), name=name), 1, max_steps=steps, max_epochs=-1)
@@ -179,6 +181,7 @@ def test_a_site_with_other_classes_is_refused_unless_all_name_them() -> None:
     assert timm.create_model("local-dir:out", pretrained=True).pretrained_cfg["label_names"] == ["blue", "green", "red"]
 
 
+@pytest.mark.slow
 def test_dopt_data_counts_the_classes_and_draws_them(capsys) -> None:
     for label, color in (("red", (200, 0, 0)), ("blue", (0, 0, 200))):
         save(f"train/{label}/1 train/{label}/2 val/{label}/3", pixels=np.full((8, 8, 3), color, np.uint8))

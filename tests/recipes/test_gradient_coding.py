@@ -79,5 +79,6 @@ def test_the_clock_waits_only_for_patterns_that_the_code_cannot_decode():
     assert train(Plain(4, 1), factors, 3, 1, [0.0, 1.0])[1] == pytest.approx([2 * 7.1 / 3, 7.1 / 3])
 
 
+@pytest.mark.slow
 def test_all_codes_train_the_same_weights():
     assert [row["weights"] for row in compare(0, ranks=4, jobs=24, chance=0.1)] == ["equal"] * 7

@@ -38,6 +38,7 @@ def test_a_trained_head_follows_the_order_of_the_classes(recipe, data, more):
     assert predictions(f"runs/b {data}") == [pytest.approx(row, abs=1e-5) for row in predictions(f"out {data}")]
 
 
+@pytest.mark.slow
 @QUANTIZES
 def test_a_classifier_starts_from_a_base_in_four_bits():
     original = load_file(f"{save_model(Path('llama'))}/model.safetensors")
@@ -60,6 +61,7 @@ def test_placeholders():
         assert not placeholders(classes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["vision/finetune", "llm/classify"])
 def test_a_placeholder_is_named_with_the_option_that_skips_it(recipe, capsys):
     options = job(recipe)
@@ -74,6 +76,7 @@ def test_a_placeholder_is_named_with_the_option_that_skips_it(recipe, capsys):
     assert checkpoint()["lightning_dopt.export"]["card"]["data"]["classes"] == "cat, cow, dog"
 
 
+@pytest.mark.slow
 def test_text_files_may_have_any_ending(capsys):
     options = job("llm/pretrain")
     Path("wiki").mkdir()
@@ -90,6 +93,7 @@ def test_text_files_may_have_any_ending(capsys):
     assert "unknown format" in refusal(f"data {options} --data.path photo.raw", capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["llm/finetune", "llm/classify"])
 def test_an_unrelated_table_next_to_the_training_file_is_skipped(recipe, capsys):
     line = f"data {job(recipe)} --data.path set --data.val_fraction 0"

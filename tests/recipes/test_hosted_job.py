@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support import forked, pages
+from tests.support import forked, pages, tools
 from tests.support.status import samples_of
 
 pytestmark = [pytest.mark.pretrained, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -116,7 +116,7 @@ def test_the_tutorial(tmp_path: Path) -> None:
     peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
     trial = subprocess.run([*DOPT, *LINK, "--", "true"], cwd=tmp_path, capture_output=True, text=True)
     if trial.returncode == CANNOT_MAKE_NODES:
-        pytest.skip(trial.stderr.strip())
+        tools.missing(trial.stderr.strip())
     ask_before, copy, hosting, joining, ask_status, export, ask_after = (
         words[1:] for words in pages.commands(TUTORIAL)
     )

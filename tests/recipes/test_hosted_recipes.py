@@ -55,7 +55,7 @@ def images(folder, number):
     return f"-c vision/finetune --model.name resnet10t --model.pretrained false {small}"
 
 
-@pytest.mark.parametrize("recipe", [chats, texts, images])
+@pytest.mark.parametrize("recipe", [pytest.param(chats, marks=pytest.mark.smoke), texts, images])
 def test_two_machines_end_with_one_model(recipe, machines, capsys):  # noqa: F811
     model, started = tiny_lm.save_model(Path("model")), []
     for number, name in enumerate(MACHINES):

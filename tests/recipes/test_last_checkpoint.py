@@ -98,7 +98,6 @@ def test_no_batch_is_repeated_or_left_out(recipe, stops, accumulate, tmp_path, m
     stop_and_resume(recipe, stops, accumulate, 1)
 
 
-@pytest.mark.trainer
 @pytest.mark.parametrize("recipe", ["pretrain", "finetune", "classify", "vision"])
 def test_nor_with_ddp_when_one_rank_gets_the_signal(recipe, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

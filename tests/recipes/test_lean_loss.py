@@ -98,7 +98,7 @@ def test_other_changes_of_the_logits_are_kept(change) -> None:
     torch.testing.assert_close(loss.LeanLoss()(model, inputs, targets)[0], plain(model, inputs, targets))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_sharded_ranks_train_with_chunks_as_with_whole_logits(tmp_path) -> None:
     pytest.importorskip("torch", "2.6")

@@ -140,7 +140,6 @@ def test_a_custom_module_and_a_checkpoint_of_an_earlier_release() -> None:
         lowrank.load("new", ByteGPT(n_layer=3, n_head=1, n_embd=32, context=8))
 
 
-@pytest.mark.trainer
 def test_a_run_in_a_bucket_exports() -> None:
     def job(rank: int) -> None:
         for name, callbacks, run in (("llama", [LowRank(2)], "first"), ("first_out", [], "second")):

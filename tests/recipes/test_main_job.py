@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.support import forked
+from tests.support import forked, tools
 
 pytestmark = [pytest.mark.pretrained, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -56,7 +56,7 @@ def nodes(tmp_path: Path) -> list[Path]:
         [*DOPT, "slow", "--mbit=20", "--disks=disks", "--", "true"], cwd=tmp_path, capture_output=True, text=True
     )
     if trial.returncode == CANNOT_MAKE_NODES:
-        pytest.skip(trial.stderr.strip())
+        tools.missing(trial.stderr.strip())
     assert trial.returncode == 0, trial.stderr
     disks = [tmp_path / "disks" / f"node{k}" / f"home{k}" for k in range(2)]
     for disk in disks:

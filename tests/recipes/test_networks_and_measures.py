@@ -28,6 +28,7 @@ def test_near_zero_the_derivative_of_relu_errs_63_times_as_much_as_that_of_gelu(
     assert smooth.slope_error("gelu", 8) == pytest.approx(noise * math.sqrt(2 / math.pi), rel=0.03)
 
 
+@pytest.mark.slow
 def test_the_link_in_one_process_equals_a_pipeline():
     pixels, labels = (part[:16] for part in digits())
     codec = dopt.Int4(32)  # one block per picture, so that their order does not matter
@@ -50,11 +51,13 @@ def test_the_link_in_one_process_equals_a_pipeline():
     torch.testing.assert_close(on_ranks(job)[0], flat(module), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_shaped_activations_keep_gradients_from_exploding_at_depth_100():
     assert abs(depth.slope(depth.DeepClassifier())) < 0.02
     assert depth.slope(depth.DeepClassifier(exponent=0.0)) < -0.05
 
 
+@pytest.mark.slow
 def test_the_flows_sharpness_falls_to_the_bound_while_the_loss_oscillates():
     w = torch.tensor([2.0, 1.5, 0.6, 0.4], dtype=torch.float64, requires_grad=True)
     found = sharpness.descend(lambda: 0.5 * (w.prod() - 1).square(), [w], 40, 4)
@@ -90,6 +93,7 @@ SMALL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_commands(name, capsys):
     words, rows = SMALL[name]

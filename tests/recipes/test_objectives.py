@@ -34,6 +34,7 @@ def jacobian(module):
     return torch.autograd.functional.jacobian(lambda x: module.double().field(x[None])[0], point)
 
 
+@pytest.mark.slow
 def test_one_layer_gives_the_gradient_of_a_convex_function_and_two_do_not():
     module = convex.GradientNetwork()
     one, two = jacobian(module), jacobian(convex.GradientNetwork(layers=2))
@@ -44,6 +45,7 @@ def test_one_layer_gives_the_gradient_of_a_convex_function_and_two_do_not():
     assert torch.linalg.eigvalsh(jacobian(convex.ConvexNetwork())).min() > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS)
 def test_the_least_bures_loss_is_the_sum_of_the_dropped_eigenvalues(plan):
     data = bures.Latents()
@@ -104,6 +106,7 @@ def test_each_optimizer_follows_its_equations_inside_a_plan(name, plan):
     torch.testing.assert_close(mean.x.detach(), x.mean(0), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "rows"), [("sorting", 2), ("convex", 2), ("bures", 6), ("optimizers", 9)])
 def test_commands(name, rows, capsys):
     if name == "sorting":

@@ -103,12 +103,14 @@ def test_a_recipe_trains_resumes_and_exports(recipe, row, capsys):
     assert all(any(torch.equal(value, other) for other in exported) for value in matrices.values())
 
 
+@pytest.mark.slow
 def test_a_run_does_not_continue_with_a_different_optimizer(capsys):
     fit = f"fit {job('vision/finetune')} --trainer.max_steps"
     dopt(f"{fit} 1")
     assert "trained with AdamW and LambdaLR, not SGD;" in refusal(f"{fit} 2 --optimizer SGD", capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "said"),
     [

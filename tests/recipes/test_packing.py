@@ -34,6 +34,7 @@ def first_gradient(**data):
     return gradient
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_mask", [False, True])
 def test_no_packed_chat_attends_to_another(by_mask, monkeypatch):
     save_model(Path("model"))
@@ -54,6 +55,7 @@ def test_each_example_is_in_one_nearly_full_row():
     assert lengths.sum() > 0.95 * 64 * len(rows)
 
 
+@pytest.mark.slow
 def test_a_recurrent_model_is_refused():
     config = transformers.MambaConfig(vocab_size=259, hidden_size=16, num_hidden_layers=1)
     transformers.MambaForCausalLM(config).save_pretrained("model")
@@ -62,6 +64,7 @@ def test_a_recurrent_model_is_refused():
         finetune("model", save_chats(Path("chats.jsonl"), range(8)), data={"packing": True})
 
 
+@pytest.mark.slow
 def test_a_run_does_not_start_packing_halfway(capsys):
     fit = f"fit {job('llm/finetune')} --trainer.max_steps"
     dopt(f"{fit} 1")

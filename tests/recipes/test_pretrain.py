@@ -100,7 +100,6 @@ class Batches(Callback):
         self.rows += [tuple(row) for row in batch[0].tolist()]
 
 
-@pytest.mark.trainer
 @pytest.mark.parametrize("strategy", ["ddp", "slow_link"])
 def test_a_finished_run_that_is_extended_continues_with_unseen_text(strategy: str) -> None:
     def job(rank):
@@ -133,7 +132,6 @@ def test_a_mixture_of_experts_gets_the_loss_of_its_router() -> None:
     assert not torch.allclose(*routers, atol=1e-3)
 
 
-@pytest.mark.trainer
 @pytest.mark.parametrize("strategy", ["slow_link", "sharded", "pipeline", "bucket"])
 def test_strategies_count_tokens_and_export(strategy: str) -> None:
     if strategy == "sharded":

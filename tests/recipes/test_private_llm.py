@@ -18,7 +18,7 @@ from lightning_dopt.privacy.budget import Budget
 from tests.support.tiny_lm import finetune, save_chats, save_model
 from tests.support.trainer_tools import on_ranks
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.fixture(scope="module")

@@ -129,6 +129,7 @@ def test_usual_classes_raise_no_doubt(labels) -> None:
     assert not doubts(labels.split())
 
 
+@pytest.mark.slow
 def test_classes_on_the_command_line_and_control_characters() -> None:
     write("a.csv", "".join(f"{['Yes', 'No'][k % 2]},\x1b[2J{k}\n" for k in range(8)))
     options = "--data.path [a.csv] --data.columns [1,0] --data.classes [Yes,No]"
@@ -169,6 +170,7 @@ def test_patterns_and_lists() -> None:
         TextData("c/fr_*")
 
 
+@pytest.mark.slow
 def test_what_a_run_writes_is_no_data(recwarn) -> None:
     from lightning.pytorch.loggers import CSVLogger
 
@@ -213,6 +215,7 @@ def test_each_token_of_repeated_documents_is_on_exactly_one_side(copies) -> None
     assert 8 <= len(sides[1]) <= 24
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_release_keeps_its_division_of_duplicates() -> None:
     texts("a.jsonl", [f"document number {k % 9}" for k in range(18)])
     earlier = TextData("a.jsonl", context=8)
@@ -224,12 +227,14 @@ def test_a_run_of_an_earlier_release_keeps_its_division_of_duplicates() -> None:
         assert (module.trainer.train_dataloader.dataset.fingerprint == earlier.train.fingerprint) == same
 
 
+@pytest.mark.slow
 def test_a_document_in_both_splits_is_named_in_a_fit() -> None:
     data = {"val_path": texts("b.jsonl", ["the same document"]), "context": 8}
     with pytest.warns(UserWarning, match=r"1 document\(s\) for validation are also trained on"):
         finetune(save_model(Path("base")), texts("a.jsonl", ["ab", "the same document"]), data=data)
 
 
+@pytest.mark.slow
 def test_only_the_beginning_of_a_long_chat_is_tokenized() -> None:
     chat = Chat([{"role": "user", "content": "Go."}, {"role": "assistant", "content": "word, " * 5000 + "end"}])
     (whole,), (cut,) = ChatTokens(MODEL.tokenizer)(chat), ChatTokens(MODEL.tokenizer, 50)(chat)
@@ -240,6 +245,7 @@ def test_only_the_beginning_of_a_long_chat_is_tokenized() -> None:
 # ---------------------------------------------------------------------- models
 
 
+@pytest.mark.slow
 def test_pretraining_continues_from_weights_or_says_that_it_does_not() -> None:
     base = transformers.AutoModelForCausalLM.from_pretrained(save_model(Path("base"), seed=1))
     data = TextData(texts("a.jsonl", map(str, range(30))), context=8)
@@ -261,6 +267,7 @@ def test_a_model_from_random_weights_follows_its_tokenizer() -> None:
     assert model.config.vocab_size == Pretraining.without_weights("own").vocab_size == 259
 
 
+@pytest.mark.slow
 def test_padding_does_not_change_a_classifier() -> None:
     made = transformers.AutoTokenizer.from_pretrained(save_model(Path("gpt"), "gpt2"), padding_side="left")
     made.add_special_tokens({"pad_token": "[PAD]"})

@@ -75,7 +75,6 @@ def test_it_trains_resumes_and_exports_an_ordinary_adapter(kind, dtype, folder: 
     assert (effect_on_plain - effect).norm() < effect.norm() / 2
 
 
-@pytest.mark.trainer
 @pytest.mark.parametrize("strategy", [pytest.param("sharded", marks=SHARDS), "pipeline"])
 def test_splitting_the_weights_is_refused(folder: Path, strategy) -> None:
     def job(rank):
@@ -85,7 +84,6 @@ def test_splitting_the_weights_is_refused(folder: Path, strategy) -> None:
     on_ranks(job)
 
 
-@pytest.mark.trainer
 def test_ranks_compare_the_scales(folder: Path) -> None:
     def job(rank):
         with pytest.raises(ValueError, match=r"rank 1 has --model\.name \S+doubled"):
@@ -95,7 +93,6 @@ def test_ranks_compare_the_scales(folder: Path) -> None:
     torch.testing.assert_close(*on_ranks(job), rtol=0, atol=0)
 
 
-@pytest.mark.trainer
 def test_sites_compare_the_scales(folder: Path, tmp_path: Path) -> None:
     one, other = (CausalLM(str(folder / name), **QLORA) for name in ("base", "doubled"))
     assert all(map(torch.equal, one.parameters(), other.parameters()))

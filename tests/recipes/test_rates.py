@@ -8,7 +8,7 @@ from lightning_dopt import Link, PlannedStrategy, SiteStrategy
 from tests.support.tiny_lm import finetune, save_chats, save_model
 from tests.support.trainer_tools import on_ranks
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 
 def test_the_default_rate_of_adapters_stays_if_the_planner_takes_slow_link(tmp_path):

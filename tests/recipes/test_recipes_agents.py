@@ -15,6 +15,7 @@ from recipes.papers.experiment import command, fit
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words", "last"),
     [("g_designer", ["--steps=1"], "G-Designer"), ("langcoop", [], "mirrored"), ("gradientsys", [], "parallel")],
@@ -73,6 +74,7 @@ def test_agents_answer_after_their_senders():
     assert torch.cat(said).tolist() == [1] * 5
 
 
+@pytest.mark.slow
 def test_the_liar_loses_its_edges():
     designer = g_designer.Designer()
     before = designer.figures(designer.split(test=True))
@@ -91,6 +93,7 @@ def test_swapped_messages_raise_collisions():
     assert 0 < pixels["bytes"] < text["bytes"]
 
 
+@pytest.mark.slow
 def test_a_driver_that_reads_the_lamp_is_right_with_each_message_that_shows_it():
     pytest.importorskip("PIL")
     from recipes.papers.agents import cameras
@@ -120,6 +123,7 @@ def gradientsys():
     return importlib.import_module("recipes.papers.agents.gradientsys")
 
 
+@pytest.mark.slow
 def test_capacities_hold_and_a_failure_leads_to_a_new_plan(gradientsys):
     tools = gradientsys.Tools()
     timed = gradientsys.run(tools, gradientsys.router(gradientsys.scripted, list(gradientsys.REQUESTS)))

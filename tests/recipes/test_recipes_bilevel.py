@@ -68,7 +68,7 @@ def test_bad_options_end_in_one_line(arguments: list[str], capsys: pytest.Captur
     assert len(capsys.readouterr().err.strip().splitlines()) == 1
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_methods_run_and_are_written_down(tmp_path: Path) -> None:
     chosen = "SOBA,no upper level,D-SOBA-FO,SPARKLE-ED-GT"

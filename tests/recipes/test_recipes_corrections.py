@@ -32,6 +32,7 @@ SMALL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_the_command_prints_a_table(name, capsys):
     command(importlib.import_module(f"recipes.{name}").compare, 1, SMALL[name].split())

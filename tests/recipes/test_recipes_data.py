@@ -194,6 +194,7 @@ def test_image_arguments():
         ImageData(alpha=0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dataset", "name", "channels", "sizes"),
     [
@@ -255,7 +256,7 @@ def trained_on(data, folder):
     return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("partition", ["iid", "contiguous"])
 def test_text_of_two_workers_is_disjoint(tmp_path, partition):
     # window k of a text without repetitions: two bytes that spell 2 k, so that batches tell which windows they are
@@ -272,7 +273,7 @@ def test_text_of_two_workers_is_disjoint(tmp_path, partition):
         assert max(mine) < min(yours)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("partition", ["iid", "dirichlet"])
 def test_images_of_two_workers_are_disjoint(tmp_path, partition):
     pictures = torch.arange(200, dtype=torch.uint8).view(200, 1, 1, 1)

@@ -21,6 +21,7 @@ def test_gelan_of_identities_is_one_convolution_with_added_weights():
     torch.testing.assert_close(block(x), block.transition[1:](mixed))
 
 
+@pytest.mark.slow
 def test_boxes_hold_the_ink_and_their_targets_are_a_perfect_prediction():
     pytest.importorskip("pycocotools")
     pictures, boxes, labels = detector.composed("test", 6).tensors
@@ -37,6 +38,7 @@ def test_boxes_hold_the_ink_and_their_targets_are_a_perfect_prediction():
     assert detector.mean_average_precision(logits, corners + 6, boxes, labels)[1] < 0.1
 
 
+@pytest.mark.slow
 def test_the_branch_trains_every_stage_and_changes_no_prediction():
     pictures, boxes, labels = detector.composed("test", 6).tensors
     found = {}

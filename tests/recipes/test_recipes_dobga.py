@@ -43,6 +43,7 @@ def test_boosting_has_its_density() -> None:
     assert float(z.mean()) == pytest.approx(math.exp(-1) / SHARE, abs=0.02)  # integral of z exp(z - 1) is 1/e
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_ring_reaches_the_bound_and_what_a_center_would_reach(seed: int) -> None:
     problem = Coverage.drawn(workers=6, customers=8, sites=7, seed=seed)
@@ -78,6 +79,7 @@ def test_mono_dmfw_is_feasible_without_projection_and_takes_one_gradient_a_round
     assert points.sum(2).max() <= 3 + 1e-12
 
 
+@pytest.mark.slow
 def test_mono_dmfw_learns_of_the_other_workers_customers() -> None:
     """Each worker has one customer with a site of its own, and the first is worth the most."""
     problem = Coverage(torch.tensor([[9.0], [1.0], [1.0], [1.0]]).double(), torch.eye(4, dtype=torch.bool)[:, None])

@@ -27,6 +27,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, comparison.O
     return {o.name: o for o in found}
 
 
+@pytest.mark.slow
 def test_everybody_has_the_common_weights_after_a_round(outcomes: dict[str, comparison.Outcome]) -> None:
     for o in outcomes.values():
         assert o.steps[-1] == 20
@@ -34,6 +35,7 @@ def test_everybody_has_the_common_weights_after_a_round(outcomes: dict[str, comp
         assert o.local[-1] == o.merged[-1]
 
 
+@pytest.mark.slow
 def test_bytes_of_two_rounds(outcomes: dict[str, comparison.Outcome]) -> None:
     assert outcomes["fedavg_all"].bytes[-1] == 2 * 2 * 3 * SIZE * 4 // 4  # two all-reduces
     drawn = Int8().payload_bytes((SIZE,)) * 3  # to three others, by the two of four that a round draws

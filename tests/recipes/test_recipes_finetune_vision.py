@@ -79,6 +79,7 @@ def test_pictures_are_read_as_a_viewer_shows_them(tmp_path: Path) -> None:
     assert folders.read(str(save(tmp_path / "turned.jpg", Image.new("RGB", (4, 2)), exif=turned))).size == (2, 4)
 
 
+@pytest.mark.slow
 def test_a_folder_as_people_have_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     image, accent = Image.new("RGB", (9, 9)), unicodedata.normalize("NFD", "café")
     used = ["cat/A.JPG", "cat/2023/may/b.Png", f"{accent}/c d.jpeg", "train/old/e.webp"]
@@ -157,7 +158,7 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_sites_with_unequal_pictures_and_classes(tmp_path: Path, strategy: str) -> None:
     sites = [
@@ -187,7 +188,7 @@ def test_sites_with_unequal_pictures_and_classes(tmp_path: Path, strategy: str) 
         assert first[3]["acc"] == pytest.approx(float((logits.argmax(1) == labels).float().mean()))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_what_is_wrong_at_one_site_ends_all_ranks(tmp_path: Path) -> None:
     good = noise(tmp_path / "good", {"cat": 3, "dog": 3})
     cases = {
@@ -205,6 +206,7 @@ def test_what_is_wrong_at_one_site_ends_all_ranks(tmp_path: Path) -> None:
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_the_new_weights_depend_on_the_seed_alone(tmp_path: Path) -> None:
     path, weights = noise(tmp_path, {"a": 2, "b": 2}), []
     for seed in (0, 0, 1):
@@ -216,6 +218,7 @@ def test_the_new_weights_depend_on_the_seed_alone(tmp_path: Path) -> None:
     assert not torch.equal(weights[0], weights[2])
 
 
+@pytest.mark.slow
 def test_a_picture_that_fails_in_training_is_named(tmp_path: Path) -> None:
     noise(tmp_path, {"a": 2, "b": 2})
     (tmp_path / "b" / "1.png").write_text("<html>")
@@ -235,7 +238,7 @@ def test_shares_of_classes_that_differ() -> None:
     assert not shares_differ([{"a": 60, "b": 40, "rare": 1}, {"a": 5, "b": 5}])
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_pretrained_statistics_stay_where_sites_differ_and_a_run_continues_as_it_began(tmp_path: Path) -> None:
     first = tiny()
     trainer("auto", 1, max_steps=1).fit(first, PictureFolder(noise(tmp_path / "both", {"a": 4, "b": 4})))
@@ -262,7 +265,7 @@ def test_pretrained_statistics_stay_where_sites_differ_and_a_run_continues_as_it
 # ---------------------------------------------------------------------- checkpoints
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_run_resumes_bit_for_bit_within_an_epoch(tmp_path: Path, workers: int) -> None:
     sites = [noise(tmp_path / "one", {"a": 8, "b": 7}), noise(tmp_path / "two", {"c": 5}, seed=1)]
@@ -294,6 +297,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Finetune]:
     return root, module
 
 
+@pytest.mark.slow
 def test_a_checkpoint_loads_without_the_data(trained: tuple[Path, Finetune]) -> None:
     root, module = trained
     loaded, images = Finetune.load_from_checkpoint(root / "a.ckpt"), torch.randn(2, 1, 32, 32)
@@ -304,6 +308,7 @@ def test_a_checkpoint_loads_without_the_data(trained: tuple[Path, Finetune]) -> 
     assert [described["pretrained_cfg"][key] for key in ("input_size", "mean")] == [[1, 32, 32], [0.5]]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(timm.models._hub, "load_model_config_from_path"), reason="this timm loads no folders")
 def test_timm_loads_the_export_and_the_recipe_continues_from_it(trained: tuple[Path, Finetune], tmp_path: Path) -> None:
     root, module = trained
@@ -318,6 +323,7 @@ def test_timm_loads_the_export_and_the_recipe_continues_from_it(trained: tuple[P
     assert torch.equal(flat(again.model), flat(module.model))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_tested_on_some_of_its_classes(trained: tuple[Path, Finetune], tmp_path: Path) -> None:
     root, module = trained
     data = PictureFolder(noise(tmp_path, {"test/b": 2, "test/c": 3}))
@@ -329,6 +335,7 @@ def test_a_checkpoint_is_tested_on_some_of_its_classes(trained: tuple[Path, Fine
         trainer("auto", 1).test(tiny(), data, ckpt_path=root / "a.ckpt", verbose=False)
 
 
+@pytest.mark.slow
 def test_another_run_is_not_resumed(trained: tuple[Path, Finetune], tmp_path: Path) -> None:
     root, name, path = trained[0], "vit_tiny_patch16_224", tmp_path / "data"
     shutil.copytree(root / "data", path)

@@ -31,12 +31,14 @@ def curves() -> dict[str, merging.Curve]:
     return {name: merging.train(name, plan, data, 160, 80) for name, plan in plans.items()}
 
 
+@pytest.mark.slow
 def test_rare_gossip_keeps_models_mergeable(curves: dict[str, merging.Curve]) -> None:
     alone, sparse = curves["no communication"], curves["sparse pairs"]
     assert sparse.merged[-1].mean() > alone.merged[-1].mean() + 0.1
     assert sparse.merged[-1].mean() > sparse.local[-1].mean() + 0.2  # poor on their own, good together
 
 
+@pytest.mark.slow
 def test_late_communication_is_worth_more_than_early(curves: dict[str, merging.Curve]) -> None:
     late, early = curves["late window"], curves["early window"]
     assert late.bytes == early.bytes  # the same budget
@@ -57,6 +59,7 @@ def test_schedules_see_the_same_batches() -> None:
     assert torch.equal(first, again)
 
 
+@pytest.mark.slow
 def test_merging_prints_and_draws(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     merging.main(["--steps=20", "--workers=2", "--seeds=1", "--every=10", f"--out={tmp_path}"])
     lines = capsys.readouterr().out.splitlines()
@@ -86,7 +89,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, compar
     return {o.name: o for o in found}, out
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_methods_share_processes(outcomes: tuple[dict[str, comparison.Outcome], Path]) -> None:
     found, out = outcomes
     assert list(found) == ["centralized", "dsgd", "relay_sgd", "tracking_int8"]
@@ -95,7 +98,7 @@ def test_methods_share_processes(outcomes: tuple[dict[str, comparison.Outcome], 
     assert (out / "accuracy.png").stat().st_size > 10_000
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_both_models_are_measured(outcomes: tuple[dict[str, comparison.Outcome], Path]) -> None:
     found, _ = outcomes
     assert found["centralized"].local == pytest.approx(found["centralized"].merged, abs=1e-6)
@@ -105,7 +108,7 @@ def test_both_models_are_measured(outcomes: tuple[dict[str, comparison.Outcome],
     assert found["centralized"].loss[-1] < found["centralized"].loss[0] - 0.05
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_bytes_are_those_of_the_busiest_worker(outcomes: tuple[dict[str, comparison.Outcome], Path]) -> None:
     found, _ = outcomes
     assert found["centralized"].bytes == [k * 2 * 3 * SMALL * 4 // 4 for k in range(1, 7)]
@@ -144,6 +147,7 @@ def _fails(rank: int) -> int:
     return rank
 
 
+@pytest.mark.slow
 def test_a_failed_process_ends_all(capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         on_ranks(_fails, 3)
@@ -158,6 +162,7 @@ def scaling(tmp_path_factory: pytest.TempPathFactory) -> list[gossip_scaling.Row
     return gossip_scaling.main(["--ranks", "4", "5", "--elements", "1000", "--steps", "2", "--rounds", "1"])
 
 
+@pytest.mark.slow
 def test_messages_are_counted(scaling: list[gossip_scaling.Row]) -> None:
     counted = {(r.arm, r.n): (r.messages, r.bytes) for r in scaling}
     for n in (4, 5):
@@ -166,6 +171,7 @@ def test_messages_are_counted(scaling: list[gossip_scaling.Row]) -> None:
         assert counted["complete (all-reduce)", n] == (2 * (n - 1), -(-2 * (n - 1) * 4000 // n))
 
 
+@pytest.mark.slow
 def test_what_grows_is_refused(scaling: list[gossip_scaling.Row]) -> None:
     gossip_scaling.check(scaling)
     grown = [r for r in scaling if r.arm == "complete (all-reduce)"]
@@ -213,14 +219,14 @@ def configured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str
     return read
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_yaml_names_a_plan(configured: Callable[[str, str], Plan]) -> None:
     assert configured("k_gt", "sync_every: 4") == plans.k_gt(Ring(), sync_every=4)
     assert configured("qg_dsgdm", "mu: 0.8") == plans.qg_dsgdm(Ring(), mu=0.8)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("name", "option", "said"),

@@ -25,6 +25,7 @@ def laplacian(graph):
     return adjacency.sum(1).diag() - adjacency
 
 
+@pytest.mark.slow
 def test_shares_divide_the_labels_of_the_digits():
     data = DigitGraph(shares=2)
     (whole,), (one, other) = data.val_graphs, data.train_graphs
@@ -119,6 +120,7 @@ def quadratic(own, seen, graph):
     return ((own - graph.x).square().sum(1) / 2).index_add(0, targets, (own[targets] - seen).square().sum(1) / 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 2, 10])
 def test_any_delay_reaches_the_closed_form(delay):
     graph = random_graph(12)
@@ -148,6 +150,7 @@ def shaken_energy_net():
     return net, graph
 
 
+@pytest.mark.slow
 def test_the_learned_energy_is_strongly_convex_and_stale_nodes_reach_its_minimum():
     net, graph = shaken_energy_net()
     minimum = net.embed(graph).detach()
@@ -160,6 +163,7 @@ def test_the_learned_energy_is_strongly_convex_and_stale_nodes_reach_its_minimum
         assert torch.linalg.eigvalsh(hessian.view(12, 12)).min() > 1 - 1e-9
 
 
+@pytest.mark.slow
 def test_implicit_gradients_equal_finite_differences():
     net, graph = shaken_energy_net()
     net(graph).square().sum().backward()
@@ -193,6 +197,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_own_graphs_train_and_do_not_mix_in_a_batch(name):
     graphs, module = [random_graph(nodes) for nodes in (7, 10)], NodeClassifier(NETWORKS[name]().double())
@@ -207,6 +212,7 @@ def test_own_graphs_train_and_do_not_mix_in_a_batch(name):
     assert module.training_step(batch, 0) < before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "words", "rows"),
     [

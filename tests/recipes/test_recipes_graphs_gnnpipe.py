@@ -134,7 +134,7 @@ def _fits(rank, folder):
     return found
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_real_ranks_equal_one_process_and_save_the_whole_model(tmp_path):
     by_rank = trainer_tools.on_ranks(partial(_fits, folder=tmp_path), timeout=110)
@@ -161,7 +161,7 @@ def test_what_cannot_work_is_refused():
         fit(GNNPipe(network()), Graphs(GRAPH), 2, precision="bf16-mixed")
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_command_prints_its_table(capsys):
     command(gnnpipe.compare, 1, ["--depths", "[2]", "--steps", "1"])
     lines = capsys.readouterr().out.splitlines()

@@ -92,6 +92,7 @@ def test_the_list_names_every_file_and_needs_no_torch(tmp_path: Path) -> None:
         assert re.search(rf"^{file.parent.name}/{file.stem} +{re.escape(summary)}$", text, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_the_list_names_every_program() -> None:
     programs = {
         file.relative_to(ROOT / "recipes").with_suffix("").as_posix().removeprefix("papers/").removesuffix("/__main__")
@@ -177,6 +178,7 @@ def test_a_missing_extra_is_one_line(empty: Path, capsys: pytest.CaptureFixture[
     )
 
 
+@pytest.mark.slow
 def test_what_a_strategy_refuses_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = [
         "--model=lightning.pytorch.demos.boring_classes.DemoModel",
@@ -191,6 +193,7 @@ def test_what_a_strategy_refuses_is_one_line(empty: Path, capsys: pytest.Capture
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "said"), [("one_bit_adam", "use torch.optim.AdamW"), ("cellm", "selects none")])
 def test_what_a_plan_refuses_is_one_line(
     empty: Path, capsys: pytest.CaptureFixture[str], method: str, said: str
@@ -208,6 +211,7 @@ def test_recipes_import_each_other_by_relative_names() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_the_store_says_which_checkpoint_cannot_be_read(
     empty: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ def yolo():
     return importlib.import_module("recipes.papers.learning.auxiliary_branch")
 
 
+@pytest.mark.slow
 def test_the_branch_trains_the_backbone_and_changes_no_prediction(yolo):
     batch, found = [part[:4] for part in yolo.canvases("test", 1).tensors], {}
     for name, options in {"none": ("none", 0.25), "quarter": ("branch", 0.25), "whole": ("branch", 1.0)}.items():
@@ -181,6 +182,7 @@ def test_the_correction_turns_a_rank_towards_the_mean_gradient(ranks):
     np.testing.assert_allclose(ranks(_opposed, 2, 0)[0][0][0][1], 0, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words", "rows"),
     [

@@ -54,6 +54,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch):
     return parse
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", SIZES)
 def test_published_sizes(name: str, parsed) -> None:
@@ -77,6 +78,7 @@ def test_published_sizes(name: str, parsed) -> None:
     assert config["model"]["init_args"]["warmup_steps"] == trainer["max_steps"] // 10
 
 
+@pytest.mark.slow
 def test_the_published_numbers() -> None:
     """Of 1B: 1339 million, CoLA 609, CR-Net 583."""
     with torch.device("meta"):
@@ -87,6 +89,7 @@ def test_the_published_numbers() -> None:
     assert [round(size(m) / 1e6, 1) for m in (dense, cola, crnet)] == [1339.1, 609.3, 582.4]
 
 
+@pytest.mark.slow
 def test_a_budget_finds_the_published_rank() -> None:
     with torch.device("meta"):
         model = Llama(n_layer=24, n_head=32, n_embd=2048, hidden=5461)

@@ -17,6 +17,7 @@ from tests.support.full import FULL
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words", "last"),
     [
@@ -49,6 +50,7 @@ def test_the_partner_of_a_damaged_view_has_the_whole_picture():
     assert (seen.sum(-1) < other.sum(-1))[damaged].all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["who2com", "when2com"] if FULL else ["when2com"])
 def test_a_handshake_finds_the_planted_partner(method):
     module = handshake.Perception(method, width=32)
@@ -56,6 +58,7 @@ def test_a_handshake_finds_the_planted_partner(method):
     assert module.figures(views.held_out(1))["partner"] > 0.4  # a fifth by chance
 
 
+@pytest.mark.slow
 def test_commformer_finds_the_planted_graph():
     module = commformer.CommFormer()
     fit(module, games.Episodes(128), 150)
@@ -99,6 +102,7 @@ def test_the_trigger_is_the_ratio_of_determinants():
     assert np.array_equal(result.server + sum(agent.local for agent in result.agents), sum(result.episodes))
 
 
+@pytest.mark.slow
 def test_diffcp_needs_the_vector_of_its_own_sample():
     pytest.importorskip("diffusers")
     from recipes.papers.messages import diffcp
@@ -124,6 +128,7 @@ def test_merged_prototypes_are_the_means_of_the_pooled_data(seed):
     assert torch.equal(prototypes.logits(pixels, known).argmax(1), torch.cdist(pixels, means).argmin(1))
 
 
+@pytest.mark.slow
 def test_mardpg_ends_between_the_optima_of_the_closed_form():
     customer = mardpg.customers(games.episodes(50_000, 1)[0])
     grid = torch.linspace(0, 1, 51)

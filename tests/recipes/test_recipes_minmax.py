@@ -13,6 +13,7 @@ from recipes.papers.minmax.__main__ import main, methods
 from recipes.papers.minmax.games import Bilinear, Pictures, frechet
 
 
+@pytest.mark.slow
 def test_the_operator_of_the_bilinear_game_vanishes_at_the_point_distances_are_to() -> None:
     game = Bilinear(0.1, 3)
     for _ in range(400):  # descent-ascent on the mean, by hand
@@ -52,7 +53,7 @@ def test_the_gan_is_a_game_between_its_parts() -> None:
         before = after
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_every_method_runs_and_is_written_down(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     outcomes = main(["--games", "bilinear", "--steps", "12", "--workers", "2", "--out", str(tmp_path)])

@@ -89,6 +89,7 @@ def test_decay_acts_on_matrices_only_and_on_each_once():
     assert sum(len(group["params"]) for group in groups) == len(list(model.parameters()))
 
 
+@pytest.mark.slow
 def test_it_learns_a_pattern_and_writes_it_on():
     text = torch.tensor(list(b"abcdefgh" * 6), dtype=torch.uint8).unfold(0, 17, 1)
     model = tiny(lr=1e-2)
@@ -135,6 +136,7 @@ def test_mistakes_are_named_in_one_line(make, message):
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_the_built_in_classifier_learns_digits():
     pytest.importorskip("timm")
     pytest.importorskip("sklearn")
@@ -148,6 +150,7 @@ def test_the_built_in_classifier_learns_digits():
     assert trainer.callback_metrics["val/loss"] < 0.6
 
 
+@pytest.mark.slow
 def test_any_timm_model_with_its_arguments():
     timm = pytest.importorskip("timm")
     torch.manual_seed(0)

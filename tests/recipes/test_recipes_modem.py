@@ -11,6 +11,7 @@ import torch
 from recipes.llm import modem
 
 
+@pytest.mark.slow
 def test_learns_from_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

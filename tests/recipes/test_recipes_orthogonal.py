@@ -14,6 +14,7 @@ def test_distance_is_zero_for_rotations_only() -> None:
     assert distance(2 * turn) == pytest.approx(3 * 2**0.5, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_every_rank_stays_orthogonal_while_the_mean_and_free_ranks_do_not() -> None:
     outcomes = compare(steps=6, workers=2)
     held, free = outcomes["orthogonal"], outcomes["free"]

@@ -51,7 +51,7 @@ def test_only_a_single_exchange_shares_the_context():
     assert [row["bytes of context"] for row in rows] == [0, 0, 4 * (1 + 2 * 2 * 8), 4 * (1 + 2 * 2 * 8)]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_recipe_of_prefill_gets_the_logits_of_the_whole_model():
     pytest.importorskip("transformers", "5")
     pytest.importorskip("greenlet")
@@ -61,7 +61,7 @@ def test_the_recipe_of_prefill_gets_the_logits_of_the_whole_model():
 
 
 @pytest.mark.pretrained
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_model_accepts_all_of_its_own_drafts():
     pytest.importorskip("transformers")
     from recipes.papers.llm import drafts

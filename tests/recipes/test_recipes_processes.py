@@ -32,6 +32,7 @@ def alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 def test_ranks_do_not_outlive_the_process_that_started_them(tmp_path: Path) -> None:
     parent = get_context("fork").Process(target=on_ranks, args=(Job(tmp_path), 2))

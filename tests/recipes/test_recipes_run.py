@@ -107,7 +107,7 @@ def test_says_what_it_does(recipe: Path) -> None:
     assert config["trainer"]["logger"]["init_args"]["name"] == f"{recipe.parent.name}_{recipe.stem}"
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("recipe", TRAINED, ids=lambda p: f"{p.parent.name}-{p.stem}")
 def test_trains(recipe: Path) -> None:

@@ -27,6 +27,7 @@ def test_the_sum_is_exact_but_for_rounding_and_the_noise_of_one_gaussian() -> No
     assert abs(float(error.mean())) < 4 * expected / math.sqrt(d)
 
 
+@pytest.mark.slow
 def test_binomial_noise_costs_what_gaussian_noise_costs() -> None:
     """The Renyi divergence, summed over the integers, for a sample that changes one element by as much as it can."""
     noise, ranks, order = 2.0, 4, 4
@@ -38,6 +39,7 @@ def test_binomial_noise_costs_what_gaussian_noise_costs() -> None:
     assert divergence == pytest.approx(order / (2 * noise**2), rel=1e-3)
 
 
+@pytest.mark.slow
 def test_two_ranks() -> None:
     assert 0.0 <= train("the sum", epsilon=8.0, steps=2, ranks=2) <= 1.0
 
@@ -50,11 +52,13 @@ def sums_of_bits() -> tuple[np.ndarray, np.ndarray]:
     return vectors, np.stack([protocol(vectors) for _ in range(2000)])
 
 
+@pytest.mark.slow
 def test_the_sum_of_shuffled_bits_is_unbiased(sums_of_bits) -> None:
     vectors, estimates = sums_of_bits
     assert estimates.mean(0) == pytest.approx(vectors.sum(0), abs=0.05)  # three standard errors
 
 
+@pytest.mark.slow
 def test_the_sum_of_shuffled_bits_has_the_variance_of_coins_and_rounding(sums_of_bits) -> None:
     vectors, estimates = sums_of_bits
     fraction = 9 * (vectors + 1) / 2 % 1

@@ -27,6 +27,7 @@ def refusal(work) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_three_ranks_at_two_sites() -> None:
     def read(rank: int) -> int:
         if rank == 1:

@@ -23,6 +23,7 @@ def network():
     return mlp(5, 6, 6, 3, activation=partial(nn.LeakyReLU, 0.2))
 
 
+@pytest.mark.slow
 def test_the_state_is_what_the_gradients_at_the_moved_weights_would_have_left():
     data = DataLoader(TensorDataset(torch.randn(16, 5), torch.randint(3, (16,))), 2)
     options = {"precision": "64-true", "accumulate_grad_batches": 2}

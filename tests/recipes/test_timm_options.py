@@ -37,6 +37,7 @@ def loss_of(path):
     return trainer("auto", 1).validate(tiny(), PictureFolder("photos"), ckpt_path=path, verbose=False)[0]["val/loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mixup", "cutmix"), [(0.8, 0.0), (0.0, 1.0), (0.0, 0.0)])
 def test_the_loss_is_that_of_timm(mixup, cutmix):
     expected, found = [], []
@@ -56,6 +57,7 @@ def test_the_loss_is_that_of_timm(mixup, cutmix):
     assert found == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_augmentation_and_optimizer_with_odd_batches_of_gray_images():
     module = tiny(mixup=0.2, opt="sgd", momentum=0.8)
     made = fit(module, data={"aa": "rand-m9-n8", "reprob": 0.5, "batch_size": 3, "channels": 1})
@@ -77,6 +79,7 @@ class TimmsAverage(Callback):
         self.ema.update(module.model, trainer.global_step)
 
 
+@pytest.mark.slow
 def test_the_average_is_validated_saved_and_resumed():
     def savers():
         return [ModelCheckpoint("each", "{epoch}", "val/loss", save_top_k=-1), LastCheckpoint("saves")]
@@ -92,7 +95,7 @@ def test_the_average_is_validated_saved_and_resumed():
     torch.testing.assert_close(resumed.state_dict(), module.state_dict())
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_two_ranks_end_with_the_mean_of_their_averages():
     def job(rank):
         reference, module = TimmsAverage(), tiny(model_ema=True, lr=0.01)
@@ -105,6 +108,7 @@ def test_two_ranks_end_with_the_mean_of_their_averages():
     assert loss_of("saves/last.ckpt") == pytest.approx(loss, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_the_best_checkpoint_survives_a_resume():
     class Scores(Callback):
         def on_validation_epoch_end(self, trainer, module):

@@ -39,6 +39,7 @@ def records(file: Path):
     return list(rows.records(file, Columns(None), None))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_tokens_are_found_by_content_tokenizer_and_options(tmp_path: Path, monkeypatch) -> None:
     file, folder = Path(save_chats(tmp_path / "a.jsonl", range(9))), tmp_path / "cache"
@@ -94,6 +95,7 @@ def test_a_killed_writer_and_a_damaged_entry_leave_nothing_wrong(tmp_path: Path)
     assert tokenizer().decode(again.row(2)[0]) == "t.<|eos|>"
 
 
+@pytest.mark.slow
 def test_of_two_writers_one_tokenizes(tmp_path: Path) -> None:
     both, written = FORK.Barrier(2), FORK.Value("i", 0)
 
@@ -130,7 +132,7 @@ def test_workers_give_the_examples_notes_and_errors_of_one_process(tmp_path: Pat
         read(file, template="{{ raise_exception('never') }}")
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @real_time
 def test_a_rank_waits_for_the_preparation_of_another_beyond_the_timeout(monkeypatch) -> None:
     from datetime import timedelta

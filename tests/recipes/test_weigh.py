@@ -44,7 +44,7 @@ def save_lines(file: str, table) -> None:
     Path(file).write_text("".join(json.dumps(row) + "\n" for row in table))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["sparkle", "dsoba"])
 def test_each_rank_finds_the_wrong_labels_in_its_own_file(method: str) -> None:
     first, second, *_ = WORDS
@@ -75,7 +75,7 @@ def test_each_rank_finds_the_wrong_labels_in_its_own_file(method: str) -> None:
     assert mistakes(data.val) == len(wrong[1]) == 11
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_ranks_with_the_same_images_write_one_file() -> None:
     for k in range(14):
         root = "trusted" if k > 10 else "photos"
@@ -96,7 +96,7 @@ def test_ranks_with_the_same_images_write_one_file() -> None:
     assert {int(Path(image.file).stem) for image in data.splits["train"]} == set(range(2, 11))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("per", "key"), [("file", "text"), ("example", "completion")])
 def test_junk_gets_low_weights(per: str, key: str) -> None:
     def table(texts) -> list[dict]:
@@ -120,7 +120,7 @@ def test_junk_gets_low_weights(per: str, key: str) -> None:
     assert sum(map(text.count, "QWXYZ#")) <= 2 * 13
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_bad_input_is_one_line(capfd) -> None:
     save_bert()
     save_rows("all.jsonl", WORDS)

@@ -28,6 +28,7 @@ def test_the_8_that_an_earlier_release_saved_does_not_fix_the_rounds(tmp_path, h
     assert opened(tmp_path, header + EIGHT).trainer.strategy.plan.fit_link == adapts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [DoptCLI, LightningCLI])
 @pytest.mark.parametrize(("text", "adapts"), [(EIGHT, False), (EIGHT.replace("sync_every: 8", "within: 1"), True)])
 def test_a_given_8_and_the_default_stay_apart_when_they_are_saved(tmp_path, kind, text, adapts):
@@ -36,6 +37,7 @@ def test_a_given_8_and_the_default_stay_apart_when_they_are_saved(tmp_path, kind
     assert first.trainer.strategy.plan.fit_link == again.trainer.strategy.plan.fit_link == adapts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "options", "rule"),
     [

@@ -95,6 +95,7 @@ def test_an_override_under_the_earlier_name_has_the_present_one(path, earlier, p
     assert getattr(custom, present)(None) == "mine"
 
 
+@pytest.mark.slow
 def test_an_override_of_talk_is_called_and_may_call_its_base():
     def halved(self, wire, value, state):
         assert wire.peers is wire.topology
@@ -203,6 +204,7 @@ def test_the_default_of_a_removed_option_is_accepted_without_a_warning():
         plans.extra(kappa=2)
 
 
+@pytest.mark.slow
 def test_the_simulation_of_dadao_reaches_the_minimum():
     targets = torch.arange(8.0, dtype=torch.float64).view(4, 2)
     with pytest.warns(DeprecationWarning, match="Dadao.of"):

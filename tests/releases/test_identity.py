@@ -25,6 +25,7 @@ def gradients(**options):
     return dopt.Plan([dopt.Sync(what="gradients", codec=dopt.ErrorFeedback(dopt.Int8()), **options)])
 
 
+@pytest.mark.slow
 def test_a_transport_is_the_same_whether_it_is_named_or_chosen():
     assert torch.equal(*resumed(gradients(), gradients(transport="two_phase")))
     assert torch.equal(*resumed(gradients(transport="two_phase"), gradients()))
@@ -43,6 +44,7 @@ def test_earlier_defaults_are_only_for_runs_that_began_with_them():
         resumed(bare, dopt.Plan([dopt.Sync(dopt.Every(2), codec=dopt.Int8())]))
 
 
+@pytest.mark.slow
 def test_a_file_counts_by_its_content(tmp_path):
     def plan(name, rows):
         (tmp_path / name).write_text(rows)

@@ -42,6 +42,7 @@ STORIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("plan", [plans.slow_link(), plans.diloco(4, outer_momentum=0.5)], ids=["fitted", "fixed"])
 def test_all_sites_end_with_the_same_added_weights(plan, story):

@@ -37,6 +37,7 @@ def merges(run):
     return [offer for offer in offers if offer.get("share")]
 
 
+@pytest.mark.slow
 def test_rounds_alone_equal_diloco_with_one_replica():
     """The round of step 12 is never answered, so its change goes into that of step 16."""
     run, kept = hosted_run(DILOCO, 40), {}
@@ -60,6 +61,7 @@ def test_rounds_alone_equal_diloco_with_one_replica():
     torch.testing.assert_close(kept["anchor"], anchor)
 
 
+@pytest.mark.slow
 def test_models_and_momenta_are_averaged_by_the_samples_that_only_they_have_seen(monkeypatch):
     def state(anchor):
         momenta = [entry["momentum_buffer"].flatten() for entry in anchor.optimizer.state.values()]
@@ -91,6 +93,7 @@ def test_models_and_momenta_are_averaged_by_the_samples_that_only_they_have_seen
         torch.testing.assert_close(after, (1 - offer["share"]) * before + offer["share"] * brought[-1])
 
 
+@pytest.mark.slow
 def test_both_sides_train_through_three_minutes_and_are_united_at_once():
     run, times = hosted_run(plans.slow_link(), 440), {0: [], 1: []}
     lines = []
@@ -111,6 +114,7 @@ def test_both_sides_train_through_three_minutes_and_are_united_at_once():
     assert run.records[-1]["setting"]["turn"] <= 4  # the outage is not taken for a slow link
 
 
+@pytest.mark.slow
 def test_when_the_host_is_away_all_sites_train_alone_and_count_by_their_samples():
     run = hosted_run(plans.slow_link(), 200)
     sites = train_at_host(run, [0.5, 0.5, 0.5], [cut(10, 70)] * 3)
@@ -119,6 +123,7 @@ def test_when_the_host_is_away_all_sites_train_alone_and_count_by_their_samples(
     assert min(run.busy.values()) > 0.85 * sites[0].ended_at
 
 
+@pytest.mark.slow
 def test_beyond_the_limit_the_smaller_side_is_dropped_with_one_line(monkeypatch):
     monkeypatch.setattr(reunion, "FARTHEST", 40)
     run = hosted_run(DILOCO, 120)
@@ -128,6 +133,7 @@ def test_beyond_the_limit_the_smaller_side_is_dropped_with_one_line(monkeypatch)
     assert sum("offline steps are dropped: both sides have trained apart" in line for line in run.warnings) == 1
 
 
+@pytest.mark.slow
 def test_beyond_the_limit_a_larger_side_replaces_the_run(monkeypatch):
     monkeypatch.setattr(reunion, "FARTHEST", 40)
     run = hosted_run(DILOCO, 120)
@@ -137,6 +143,7 @@ def test_beyond_the_limit_a_larger_side_replaces_the_run(monkeypatch):
     assert sum("its model replaces the shared model" in line for line in run.warnings) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [[NEAR, cut(10, 60)], [cut(10, 60)] * 2], ids=["one", "both"])
 def test_an_outage_across_the_last_step_ends_with_one_model(links):
     run = hosted_run(plans.slow_link(), 60)
@@ -145,6 +152,7 @@ def test_an_outage_across_the_last_step_ends_with_one_model(links):
     assert run.records[-1]["reached"] == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"pace": False}, {"min_sites": 2}])
 def test_a_site_that_was_told_to_wait_does_not_train_alone(options):
     run = hosted_run(DILOCO, 40, options=options)
@@ -187,6 +195,7 @@ def lose_the_host(folder, steps=80):
     return run, run_virtually(story())
 
 
+@pytest.mark.slow
 def test_without_the_host_a_machine_ends_with_a_line_and_a_model_in_its_folder(tmp_path):
     run, guest = lose_the_host(tmp_path)
     assert guest.step == 80
@@ -197,6 +206,7 @@ def test_without_the_host_a_machine_ends_with_a_line_and_a_model_in_its_folder(t
     torch.testing.assert_close(dict(model["state_dict"]), guest.weights.tensors, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_machine_hosts_the_run_from_its_own_copy(tmp_path):
     _, guest = lose_the_host(tmp_path)
     run, first = hosted_by("guest", 100), {}
@@ -211,6 +221,7 @@ def test_a_machine_hosts_the_run_from_its_own_copy(tmp_path):
     assert torch.equal(first["weights"], flat(guest.weights.tensors))
 
 
+@pytest.mark.slow
 def test_the_same_commands_bring_the_lonely_model_into_the_run_when_the_host_is_back(tmp_path):
     run, guest = lose_the_host(tmp_path)
     run.bucket.links.clear()
@@ -221,6 +232,7 @@ def test_the_same_commands_bring_the_lonely_model_into_the_run_when_the_host_is_
     torch.testing.assert_close(again.weights.tensors, guest.weights.tensors, rtol=0, atol=0.05)
 
 
+@pytest.mark.slow
 def test_a_machine_that_only_joins_never_brings_the_first_model(tmp_path):
     run = hosted_by("host", 40)
 
@@ -233,3 +245,17 @@ def test_a_machine_that_only_joins_never_brings_the_first_model(tmp_path):
     assert host.created
     assert not guest.created
     assert any("for the host's own command (host)" in line for line in run.warnings)
+
+
+def test_a_site_takes_rounds_alone_again_if_its_link_fails_during_its_return():
+    """The second outage begins while its model is on its way to the run."""
+    run, kept = hosted_run(DILOCO, 120), {}
+
+    def train(number, tensors, step):
+        kept[now()] = flat(run.sites[1].anchors())
+        descend(number, tensors, step)
+
+    links = [NEAR, {"latency": 0.2, "outages": [(21, 40), (43, 100)]}]
+    assert have_one_model(run, train_at_host(run, [1.0, 1.0], links, train=[descend, train]))
+    during = {tuple(anchors.tolist()) for time, anchors in kept.items() if 60 < time < 100}
+    assert len(during) >= 40 // 4 - 1

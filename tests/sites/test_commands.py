@@ -17,6 +17,7 @@ from tests.support.trainer_tools import on_ranks
 from tests.support.virtual_sites import files, records
 
 
+@pytest.mark.slow
 def test_an_address_is_the_strategy_and_takes_its_options(capsys):
     options = "--trainer.strategy.name lab --trainer.strategy.plan slow_link --trainer.strategy.plan.sync_every 64"
     with pytest.raises(SystemExit):
@@ -43,6 +44,7 @@ def test_simulate_has_the_bill_of_the_downloads(capsys):
     assert numbers(capsys, f"{words} s3 -n 64")["averaging"] == "by pieces"
 
 
+@pytest.mark.slow
 def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
     def chosen(mbit):
         main(f"tune -n 4 --parameters 100M --step_seconds 1 --mbit {mbit} --store s3".split())
@@ -51,7 +53,7 @@ def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
     assert 8 == chosen(1000) < chosen(50) < chosen(5)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["llm", "llm with LoRA, sharded", "vision"])
 def test_a_recipe_takes_an_address_continues_at_another_site_and_exports(recipe, tmp_path):
     for package in ("timm",) if recipe == "vision" else ("transformers", "peft"):

@@ -78,6 +78,7 @@ def get(options):
     return in_fork(read)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "code"), [(400, "ExpiredToken"), (403, "RequestTimeTooSkewed"), (503, "SlowDown")])
 def test_errors_have_the_code_of_the_store_in_one_line(server, status, code):
     server.answer = lambda _: error(status, code)
@@ -87,6 +88,7 @@ def test_errors_have_the_code_of_the_store_in_one_line(server, status, code):
     assert "\n" not in str(failure)
 
 
+@pytest.mark.slow
 def test_a_denied_deletion_is_a_refusal(server):
     denied = "<Error><Key>a/key</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
     server.answer = lambda _: (200, f"<DeleteResult>{denied}</DeleteResult>".encode())
@@ -98,6 +100,7 @@ def test_a_denied_deletion_is_a_refusal(server):
     in_fork(delete)
 
 
+@pytest.mark.slow
 def test_options_of_the_client_and_a_proxy(server, monkeypatch):
     behind = s3.options(server.server_port)
     assert get(behind | {"allow_http": True, "timeout": "1h", "client_options": {"user_agent": "lab"}}) is None
@@ -110,6 +113,7 @@ def test_options_of_the_client_and_a_proxy(server, monkeypatch):
         assert isinstance(get(behind | bad), ValueError)
 
 
+@pytest.mark.slow
 def test_a_provider_of_keys_and_no_keys(server):
     def provider():
         return {"access_key_id": "provided", "secret_access_key": "dummy", "token": None, "expires_at": None}
@@ -120,6 +124,7 @@ def test_a_provider_of_keys_and_no_keys(server):
     assert server.seen == [("/runs/a/key", "provided", "here")]
 
 
+@pytest.mark.slow
 def test_profiles_with_keys_a_process_and_sso(server, tmp_path, monkeypatch):
     pytest.importorskip("boto3")
     later = datetime.now(timezone.utc) + timedelta(hours=2)
@@ -160,6 +165,7 @@ def test_profiles_with_keys_a_process_and_sso(server, tmp_path, monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_a_running_site_takes_the_keys_that_a_tool_has_written(server, tmp_path):
     pytest.importorskip("boto3")
     keys = "[default]\naws_access_key_id = {}\naws_secret_access_key = dummy\n"
@@ -176,6 +182,7 @@ def test_a_running_site_takes_the_keys_that_a_tool_has_written(server, tmp_path)
     assert (server.seen[0][1], server.seen[-1][1]) == ("old", "new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["status", "stop", "export"])
 def test_commands_take_store_options(server, command, tmp_path):
     words = [command, URL, *[str(tmp_path / "model")] * (command == "export")]

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 from lightning_dopt.sites.model import read_model
 from tests.support.hosted_scripts import ddp, hosted
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 SECOND = {"equal": {}, "slow": {"slower": 3}, "late": {"late": 20}, "restarted": {"crash_at": 12}}
 each_second_machine = pytest.mark.parametrize("second", SECOND.values(), ids=SECOND)

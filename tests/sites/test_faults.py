@@ -20,6 +20,7 @@ from tests.support.virtual_store import run_virtually
 SEEDS = 1000 if FULL else 16
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1500)
 def test_never_two_histories():
     runs = [(run.starts, len(run.records)) for run in map(schedule, range(SEEDS))]
@@ -62,12 +63,14 @@ def separated(seed, slower=(1, 1, 1)):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3000)
 def test_never_two_histories_after_long_separations():
     runs = list(map(separated, range(SEEDS // 2)))
     assert sum("returned" in record for run in runs for record in run.records) > SEEDS // 4
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3000)
 def test_never_two_histories_with_slow_sites_that_offer_ahead():
     runs = [separated(seed, slower=(1, 3, 8)) for seed in range(SEEDS // 2)]
@@ -90,6 +93,7 @@ def lying(seed):
     return errors > 0
 
 
+@pytest.mark.slow
 def test_where_create_lies_a_fork_ends_with_an_error_within_two_rounds(monkeypatch):
     clock = SimpleNamespace(time=itertools.count().__next__)  # proposals of the same moment would be equal, and no fork
     monkeypatch.setattr("lightning_dopt.sites.closer.time", clock)

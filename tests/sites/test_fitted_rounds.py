@@ -22,6 +22,7 @@ from tests.support.virtual_store import VirtualStore, run_virtually
 NEAR, FAR = {}, {"latency": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rung", [Rung(2, 4), Rung(2, 1), Rung(3, 4, early=True), Rung(5, 1)], ids=str)
 def test_on_each_rung_two_sites_equal_two_fixed_ranks(rung, monkeypatch):
     monkeypatch.setattr(Ladder, "rung", rung)
@@ -33,6 +34,7 @@ def test_on_each_rung_two_sites_equal_two_fixed_ranks(rung, monkeypatch):
     torch.testing.assert_close(kept, simulated(run.plan, 2, steps - 1), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_on_a_fast_link_the_rounds_stay_short():
     run = Run(plans.slow_link(), 40)
     run_virtually(run.together(2))
@@ -44,6 +46,7 @@ def test_sites_accept_every_setting_that_slow_link_prints(rung):
     check_plan(plans.slow_link(**rung.options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rung", [RUNGS[0], RUNGS[1], RUNGS[2]], ids=str)
 def test_a_printed_setting_equals_its_simulation(rung):
     plan, steps = plans.slow_link(**rung.options), 12 * rung.interval
@@ -53,6 +56,7 @@ def test_a_printed_setting_equals_its_simulation(rung):
     torch.testing.assert_close(kept, simulated(plan, 2, steps - 1), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_short_steps_do_not_wait_for_a_host_that_is_far_away():
     run = hosted_run(plans.slow_link(), 400)
     sites = train_at_host(run, [0.05, 0.05], [NEAR, FAR])
@@ -62,6 +66,7 @@ def test_short_steps_do_not_wait_for_a_host_that_is_far_away():
     assert counted_samples(run, "1") > 0.8 * 4 * 400
 
 
+@pytest.mark.slow
 def test_rounds_grow_at_a_bucket_too():
     run = Run(plans.slow_link(), 300)
     stores = [VirtualStore(run.bucket, latency=0.1) for _ in range(2)]
@@ -70,6 +75,7 @@ def test_rounds_grow_at_a_bucket_too():
     assert min(run.busy.values()) > 0.8 * sites[0].ended_at
 
 
+@pytest.mark.slow
 def test_a_narrow_link_gets_long_rounds():
     def size(key, length):
         return 1e4 * length if key.startswith("data") else length
@@ -82,6 +88,7 @@ def test_a_narrow_link_gets_long_rounds():
     assert run.busy[0] > 0.85 * sites[0].ended_at
 
 
+@pytest.mark.slow
 def test_stalls_of_some_transfers_are_not_taken_for_a_narrow_link():
     transfers = itertools.count()
 
@@ -93,6 +100,7 @@ def test_stalls_of_some_transfers_are_not_taken_for_a_narrow_link():
     assert {bits for _, bits in rungs_of(run)} == {4}
 
 
+@pytest.mark.slow
 def test_weights_follow_the_samples():
     run = hosted_run(plans.slow_link(), 60)
     train_at_host(run, [1.0, 1.0], [NEAR, NEAR], samples=[12, 4])
@@ -112,6 +120,7 @@ def test_a_run_of_format_1_gets_nothing_that_its_release_cannot_read():
     assert not last["offers"][0].keys() & {"latency", "transfer", "encoding", "signs", "returns", "share"}
 
 
+@pytest.mark.slow
 def test_weights_of_16_bits_get_longer_rounds_instead_of_signs(monkeypatch):
     monkeypatch.setattr("lightning_dopt.sites.fitting.IntervalTimes", lambda *_: IntervalTimes(1.0, 1.0, 0.0))
     last = {}

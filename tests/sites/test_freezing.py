@@ -18,7 +18,7 @@ from tests.support.trainer_tools import trainer
 from tests.support.versions import SHARDS
 from tests.support.whole_models import Unseeded, assert_equal, assert_one_model, loader, loss_of, state_of
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 class Phases(Unseeded):

@@ -43,12 +43,14 @@ def test_frozen_and_infinite_weights_are_not_rounded():
     assert torch.equal(anchor.values, values)
 
 
+@pytest.mark.slow
 def test_the_work_of_an_outage_counts_within_two_minutes(tmp_path):
     seconds, steps = large_models.outage(tmp_path)
     assert seconds < 2 * MINUTE
     assert steps > 580
 
 
+@pytest.mark.slow
 def test_a_late_join_takes_three_bytes_a_weight_and_shows_its_progress(tmp_path):
     seconds, nbytes, lines = large_models.late_join(tmp_path)
     assert seconds < 10 * MINUTE
@@ -56,18 +58,22 @@ def test_a_late_join_takes_three_bytes_a_weight_and_shows_its_progress(tmp_path)
     assert any("machine home: downloads" in line and "[#####" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_a_machine_counts_from_the_start_at_a_host_at_home(tmp_path):
     assert large_models.host_at_home(tmp_path) > 0.8
 
 
+@pytest.mark.slow
 def test_a_run_at_a_host_that_only_serves_ends_soon(tmp_path):
     assert large_models.only_serving(tmp_path, steps=160) < 5 * MINUTE
 
 
+@pytest.mark.slow
 def test_a_restart_downloads_only_rounds(tmp_path):
     assert large_models.restart(tmp_path) < 1
 
 
+@pytest.mark.slow
 def test_machines_train_during_the_first_snapshot_and_the_export_needs_no_last_one():
     world = ScaledRun(135e6, 0.5, steps=100)
 
@@ -89,6 +95,7 @@ def test_machines_train_during_the_first_snapshot_and_the_export_needs_no_last_o
     torch.testing.assert_close(model["state_dict"], sites[0].weights.tensors, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_differences_from_one_model_give_the_mean_and_not_the_sum(monkeypatch):
     world = ScaledRun(135e6, 2.0)
     brought = []
@@ -117,6 +124,7 @@ def test_differences_from_one_model_give_the_mean_and_not_the_sum(monkeypatch):
     assert (merged - mean).norm() < 0.15 * (brought[0][1] - mean).norm()
 
 
+@pytest.mark.slow
 def test_steps_during_the_upload_count_if_no_other_machine_has_taken_them():
     def trained(outage):
         world = ScaledRun(1e9, 8.0, steps=120, pretrained=True)
@@ -136,6 +144,7 @@ def test_steps_during_the_upload_count_if_no_other_machine_has_taken_them():
     assert loss < 1.1 * trained(outage=0)[1]
 
 
+@pytest.mark.slow
 def test_the_counter_does_not_jump_over_dropped_steps(monkeypatch):
     monkeypatch.setattr(reunion, "share_of", lambda *_: (0.0, "it has too few samples"))
     world = ScaledRun(1e5, 1.0, steps=100)

@@ -13,7 +13,7 @@ from lightning_dopt.cli import main
 from lightning_dopt.sites.model import read_model
 from tests.support.trainer_tools import Regressor, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

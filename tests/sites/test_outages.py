@@ -21,7 +21,7 @@ from lightning_dopt_command.store import stopping
 from lightning_dopt_command.store.client import Client, now
 from lightning_dopt_command.store.log import open_run
 from lightning_dopt_command.store.stores import FolderStore, RefusedError
-from tests.support.full import FULL
+from tests.support.full import strided
 from tests.support.site_rounds import PLANS
 from tests.support.virtual_sites import Run, start, until_killed
 from tests.support.virtual_store import VirtualStore, run_virtually
@@ -97,6 +97,7 @@ def trained(monkeypatch, *fault, **options):
     return run, store, run.site("0", store, seconds=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_whichever_request_fails_once_the_run_ends_with_the_same_model(fault, monkeypatch):
     _, store, site = trained(monkeypatch)
@@ -107,22 +108,24 @@ def test_whichever_request_fails_once_the_run_ends_with_the_same_model(fault, mo
         torch.testing.assert_close(run_virtually(exported(run)), (3, expected), rtol=0, atol=0, msg=f"request {first}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closer", [None, "0"])
 @pytest.mark.parametrize("fault", FAULTS[:3])
 def test_an_outage_that_is_shorter_than_the_timeout_costs_nothing_but_time(fault, closer, monkeypatch):
     _, store, site = trained(monkeypatch, closer=closer)
     expected = run_virtually(site).anchors()
-    for first in range(1, store.count + 1, 1 if FULL else 3):
+    for first in strided(range(1, store.count + 1), 3):
         run, _, site = trained(monkeypatch, fault, first, 40.0, closer=closer)
         torch.testing.assert_close(run_virtually(site).anchors(), expected, rtol=0, atol=0, msg=f"request {first}")
         assert run.records[-1]["reached"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_after_a_fault_that_lasts_the_user_is_told_and_the_last_round_opens(fault, monkeypatch):
     _, store, site = trained(monkeypatch)
     run_virtually(site)
-    for first in range(1, store.count + 1, 1 if FULL else 4):
+    for first in strided(range(1, store.count + 1), 4):
         run, _, training = trained(monkeypatch, fault, first, 1e9)
         try:
             run_virtually(asyncio.wait_for(training, 1e4))
@@ -170,6 +173,7 @@ def test_keys_that_may_not_delete_are_refused_at_the_start_and_only_named_later(
     assert "old objects stay" in run.warnings[0]
 
 
+@pytest.mark.slow
 def test_nothing_is_written_into_a_mount_point_that_is_empty_for_a_while(tmp_path):
     for name in ("disk", "empty"):
         (tmp_path / name).mkdir()
@@ -206,6 +210,7 @@ def test_a_folder_that_another_site_removes_meanwhile_is_made_again(tmp_path, mo
 # ---------------------------------------------------------------------- never locked in
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("averaging", ["all", "pieces"])
 @pytest.mark.parametrize("name", PLANS)
 def test_after_all_sites_have_died_the_export_has_the_newest_round(name, averaging):
@@ -231,6 +236,7 @@ def test_every_published_plan_that_sites_follow_is_created_from_its_manifest():
     assert stored_plan({"class": "Plan", "arguments": {"syncs": [{"class": "Unknown", "arguments": {}}]}}) is None
 
 
+@pytest.mark.slow
 def test_a_stopped_run_continues_after_undo():
     run = Run(PLANS["slow_link"], 40)
 
@@ -246,6 +252,7 @@ def test_a_stopped_run_continues_after_undo():
     assert run_virtually(story()).head.reached == run.records[-1]["reached"] == 40
 
 
+@pytest.mark.slow
 def test_min_sites_does_not_wait_for_a_site_that_has_ended_and_sites_say_who_comes_and_goes():
     run = Run(DILOCO, 24, {"min_sites": 2, "grace": 600.0})
 
@@ -269,6 +276,7 @@ def test_min_sites_does_not_wait_for_a_site_that_has_ended_and_sites_say_who_com
     assert run.said[-1] == "machine a: step 12: machine b has left"
 
 
+@pytest.mark.slow
 def test_a_slow_first_snapshot_shows_progress_and_no_other_site_uploads_one(monkeypatch):
     monkeypatch.setattr(snapshots, "LARGEST", 256)
     monkeypatch.setattr(snapshots, "IN_MEMORY", 256)

@@ -40,6 +40,7 @@ def play(world, fault):
     assert have_one_model(world.run, world.play(story()))
 
 
+@pytest.mark.slow
 def test_work_alone_is_merged_after_a_restart_although_the_run_is_further(world):
     async def new_address():
         world.cut("home", 30)
@@ -53,6 +54,7 @@ def test_work_alone_is_merged_after_a_restart_although_the_run_is_further(world)
     assert offer["samples_alone"] > 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash_after", [0, 16], ids=["before its rounds alone", "during them"])
 def test_a_machine_starts_while_the_host_is_away(world, crash_after):
     async def crash():
@@ -69,6 +71,7 @@ def test_a_machine_starts_while_the_host_is_away(world, crash_after):
     assert world.counted()["home"] > 62
 
 
+@pytest.mark.slow
 def test_a_machine_trains_if_the_link_fails_while_it_catches_up(world):
     async def crash():
         world.kill("home")
@@ -82,6 +85,7 @@ def test_a_machine_trains_if_the_link_fails_while_it_catches_up(world):
     play(world, crash)
 
 
+@pytest.mark.slow
 def test_work_for_a_run_that_was_taken_back_is_not_merged(world):
     async def replace_run():
         world.kill("home")
@@ -94,6 +98,7 @@ def test_work_for_a_run_that_was_taken_back_is_not_merged(world):
     assert not world.returns()
 
 
+@pytest.mark.slow
 def test_a_copy_brings_back_the_rounds_that_the_host_has_lost(world):
     async def power_cut():
         before = set(world.disk.objects)
@@ -111,6 +116,7 @@ def test_a_copy_brings_back_the_rounds_that_the_host_has_lost(world):
     assert offer["reached"] > 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("files", ["run.json", "rounds/*", "head/*/*", "parts/*/*/2.0", "**/*"])
 def test_a_damaged_copy_is_passed_over_in_one_line_and_written_again(world, files):
     world.run.steps = 30

@@ -12,7 +12,7 @@ from tests.support.site_fits import alone
 from tests.support.trainer_tools import Regressor
 from tests.support.virtual_sites import files, records
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 IN_TRAINING = {"wait", "read_weights", "write_weights"}
 IN_BACKGROUND = {"shape", "encode", "send", "decode", "outer_step", "merge"}
 

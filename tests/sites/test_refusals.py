@@ -32,7 +32,7 @@ def raising(error):
     return fail
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_an_error_of_the_leader_is_a_refusal_on_all_ranks_or_on_none(tmp_path):
     cases = [
         (RefusalError("text"), ValueError),

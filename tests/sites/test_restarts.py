@@ -15,7 +15,7 @@ from lightning_dopt_command.store.progress import CommandProgress
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.lines import Line, points
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Scheduled(Line):

@@ -35,6 +35,7 @@ def agree(run):
 # ---------------------------------------------------------------------- without failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PLANS)
 def test_three_sites_equal_the_simulation_bit_for_bit(name):
     check_plan(PLANS[name])
@@ -45,6 +46,7 @@ def test_three_sites_equal_the_simulation_bit_for_bit(name):
     agree(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isotropic", [True, False])
 @pytest.mark.parametrize("outer", [ScaledNesterov(), BoundedNesterov(), BoundedNesterov(roles={"tokens": "table"})])
 def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic, outer, monkeypatch):
@@ -61,6 +63,7 @@ def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic, outer, monke
     torch.testing.assert_close(kept, simulated(plan, 2, 7, tensors))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "averaging"), [(None, "all"), (None, "pieces"), (dopt.ErrorFeedback(dopt.Int8(16)), "all")]
 )
@@ -73,6 +76,7 @@ def test_pieces_do_not_change_the_result(codec, averaging):
     torch.testing.assert_close(sites[1].anchors(), simulated(plan, 3, 12), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_means_in_eight_bits_are_the_same_at_all_sites_and_close_to_the_exact_mean():
     plan = plans.diloco(4, outer_momentum=0.5, codec=dopt.Int8(16))
     run = Run(plan, 12, {"averaging": "pieces"}, piece_elements=32)
@@ -99,6 +103,7 @@ def test_slow_sites_take_fewer_steps_and_weights_follow_them():
     torch.testing.assert_close(sites[2].anchors(), anchor, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_unequal_steps_equal_the_hub_with_step_weights():
     counts = [6, 3, 2]
 
@@ -136,6 +141,7 @@ def test_steps_after_the_last_round_count_and_a_longer_run_continues(name):
     assert longer.step == longer.head.reached == 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plan", "steps"), [(DILOCO, 10), (plans.slow_link(4, codec=dopt.Identity()), 12)])
 def test_a_run_ends_with_the_mean_of_the_sites_as_replicas_do(plan, steps):
     def backward(rank, replica, step):
@@ -149,6 +155,7 @@ def test_a_run_ends_with_the_mean_of_the_sites_as_replicas_do(plan, steps):
     torch.testing.assert_close(sites[0].anchors(), mean, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_transfer_runs_during_training():
     def seconds(plan):
         run = Run(plan, 200)
@@ -168,6 +175,7 @@ def slow_uploads(bucket, seconds):
     return VirtualStore(bucket, up=1e5 / seconds, size=lambda key, _: 1e5 * key.startswith("data/"))
 
 
+@pytest.mark.slow
 def test_a_separate_reader_reproduces_every_anchor_with_late_and_joining_sites():
     run, anchors = Run(DILOCO, 32), {}
 
@@ -200,6 +208,7 @@ def test_a_separate_reader_reproduces_every_anchor_with_late_and_joining_sites()
     assert any(o["name"] == "joiner" and o["step"] == r["step"] for r in run.records for o in r["counted"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco", "slow_link"])
 def test_statistics_are_those_of_all_samples_also_with_late_sites_and_constants_stay(name):
     constant = torch.tensor([0.1, -torch.inf, 1e-3])
@@ -226,6 +235,7 @@ def test_statistics_are_those_of_all_samples_also_with_late_sites_and_constants_
     assert min(seen) >= 1.0
 
 
+@pytest.mark.slow
 def test_a_site_that_is_never_counted_is_told():
     run = Run(DILOCO, 60)
     _, slow = run_virtually(run.together(2, store=[None, slow_uploads(run.bucket, 25.0)]))
@@ -244,6 +254,7 @@ def seconds_with(other, **options):
     return run_virtually(story()), run
 
 
+@pytest.mark.slow
 def test_a_dead_site_and_a_goodbye_cost_no_grace(monkeypatch):
     async def dies(run):
         await until_killed(run.site("b"), asyncio.sleep(60))
@@ -267,6 +278,7 @@ def test_a_living_site_gets_its_grace_and_heartbeats_are_deleted():
     assert not run.bucket.keys("alive")
 
 
+@pytest.mark.slow
 def test_a_joiner_skips_to_the_step_of_the_living_and_not_of_the_dead():
     async def joins(run):
         await asyncio.sleep(100)
@@ -300,6 +312,7 @@ def test_min_sites_holds_a_round_open_and_says_so():
     assert "min_sites=2" in run.warnings[0]
 
 
+@pytest.mark.slow
 def test_stop_ends_all_sites_with_a_snapshot():
     run = Run(PLANS["slow_link"], 10_000)
 
@@ -349,6 +362,7 @@ def test_two_running_sites_with_one_name_are_refused():
         run_virtually(story())
 
 
+@pytest.mark.slow
 def test_a_site_that_cannot_catch_up_is_refused():
     run = Run(DILOCO, 1e9)
 
@@ -364,6 +378,7 @@ def test_a_site_that_cannot_catch_up_is_refused():
         run_virtually(story())
 
 
+@pytest.mark.slow
 def test_after_200_rounds_the_store_holds_two_snapshots_their_tail_and_the_records():
     run = Run(plans.diloco(1), 205, {"pace": False}, tensors=lambda: start({"w": (4,)}))
     run_virtually(run.together(2))
@@ -373,6 +388,7 @@ def test_after_200_rounds_the_store_holds_two_snapshots_their_tail_and_the_recor
     assert steps("data") == steps("offers") == list(range(200, 206))
 
 
+@pytest.mark.slow
 def test_sites_of_speeds_1_to_6_are_busy():
     run = Run(plans.diloco(60), 900, train=lambda *_: None)
     seconds = [0.5 * k for k in range(1, 7)]
@@ -381,10 +397,12 @@ def test_sites_of_speeds_1_to_6_are_busy():
     assert [offer["steps"] for offer in run.records[-3]["counted"]] == [60, 30, 20, 15, 12, 10]
 
 
+@pytest.mark.slow
 def test_eight_sites_with_a_kill_every_30_seconds_use_90_percent_of_their_time():
     assert useful_time(plans.diloco(20), 5.0, 480, seed=0) > 0.9
 
 
+@pytest.mark.slow
 def test_a_run_of_format_1_without_heartbeats_opens_and_continues():
     run = Run(plans.slow_link(4, outer_lr=0.7), 10)
     with zipfile.ZipFile(Path(__file__).with_name("format_1.zip")) as stored:
@@ -413,6 +431,7 @@ def writing(run, at):
     run.train = train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("averaging", ["all", "pieces"])
 @pytest.mark.parametrize("name", ["diloco", "slow_link", "sparseloco", "delay with Rebase"])
 @pytest.mark.parametrize("at", [(9, 9), (10, 10), (9, 9, None), (20, 20)])
@@ -426,6 +445,7 @@ def test_written_weights_replace_the_model_exactly(name, at, averaging):
     agree(run)
 
 
+@pytest.mark.slow
 def test_weights_that_one_site_of_three_writes_are_left_out_and_it_is_told():
     run = Run(PLANS["slow_link"], 20)
     writing(run, (None, None, 9))
@@ -486,6 +506,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("averaging", ["all", "pieces"])
 @pytest.mark.parametrize("name", HOSTILE)
 def test_one_bad_site_of_eight_is_left_out_and_named(name, averaging):
@@ -537,6 +558,7 @@ def test_a_site_with_weights_that_are_not_finite_continues_from_the_anchors():
         run_virtually(Run(DILOCO, 40).site("a", train=lambda _, tensors, step: tensors["h.0.b"].fill_(torch.inf)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spoiled", range(3))
 def test_a_spoiled_anchor_is_loaded_again_once_whoever_closes(spoiled):
     run = Run(DILOCO, 24)
@@ -585,6 +607,7 @@ def test_a_site_that_does_not_fit_is_refused_before_training(first, second, said
     assert "\n" not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_with_a_secret_nothing_is_readable_and_nothing_unsealed_counts():
     pytest.importorskip("cryptography")
     run = Run(DILOCO, 8, {"secret": "s3cret"})
@@ -664,6 +687,7 @@ def traffic(n, averaging="auto", steps=6):
     return run, stores, sites
 
 
+@pytest.mark.slow
 def test_the_traffic_of_a_site_does_not_grow_with_their_number():
     few, many = (sum(store.moved["down"] for store in traffic(n, "pieces", 2)[1]) / n for n in (4, 16))
     assert many < 1.25 * few
@@ -673,6 +697,7 @@ def billed(stores):
     return sum(store.requests - store.deletes for store in stores)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "averaging"), [(2, "auto"), (4, "all"), (6, "pieces")])
 def test_the_forecast_is_close_to_the_protocol(n, averaging):
     run, stores, sites = traffic(n, averaging)

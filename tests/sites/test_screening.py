@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -76,6 +77,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_one_bad_machine_of_two_is_left_out_and_named(name):
     fault, options = FAULTS[name]
@@ -87,6 +89,7 @@ def test_one_bad_machine_of_two_is_left_out_and_named(name):
         assert any(offer["name"] == "1" for record in run.records[-6:] for offer in record["counted"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [huge_steps, huge_write, huge_buffer])
 def test_a_model_that_has_drifted_far_off_alone_is_not_merged(fault, monkeypatch):
     monkeypatch.setattr(Alone, "excess", lambda *_: 0.0)
@@ -95,6 +98,7 @@ def test_a_model_that_has_drifted_far_off_alone_is_not_merged(fault, monkeypatch
     assert any(line.startswith("machine 0") and "machine 1 is left out: outsized" in line for line in run.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"links": (NEAR, AWAY)}, {"seconds": (1.0, 6.0)}], ids=["", "alone", "slow"])
 def test_one_nan_costs_one_change(options):
     spoiled = []
@@ -123,6 +127,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [(NEAR,), (NEAR, AWAY)], ids=["one", "two"])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_a_schedule_is_not_taken_for_a_fault(name, links):
@@ -130,6 +135,7 @@ def test_a_schedule_is_not_taken_for_a_fault(name, links):
     assert not [line for line in run.warnings if "change" in line or "dropped" in line]
 
 
+@pytest.mark.slow
 def test_a_jump_on_all_machines_counts_and_the_only_machine_of_a_run_is_believed_in_the_end():
     def jump(step):
         return 1.0 if step < 24 else 100.0
@@ -192,3 +198,17 @@ def test_a_bad_batch_costs_one_change_since_the_momentum_is_reset_too(tmp_path):
     assert healthy.result == bad.result < 1.0
     assert healthy.said.count("the change of machine machine1 is left out: outsized") == 1
     assert healthy.said.count("left out") == 1
+
+
+def test_changes_of_fragments_with_different_sizes_are_compared_per_weight():
+    def screen(usual, numel):
+        return Screen(usual, [SimpleNamespace(numel=numel, buffers=False)], rounds_per_period=1)
+
+    def offer(numel, change):
+        return Offer("0-00000000", "a", 8, samples=8, steps=8, norm=change * math.sqrt(numel), weight=1.0)
+
+    usual = None
+    for _ in range(4):
+        usual = screen(usual, 16).following([offer(16, 0.01)])
+    assert not screen(usual, 1_000_000).excess(offer(1_000_000, 0.01))
+    assert screen(usual, 1_000_000).excess(offer(1_000_000, 10.0)) == pytest.approx(1000, rel=0.01)

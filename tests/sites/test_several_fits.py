@@ -14,7 +14,7 @@ from lightning_dopt.cli import main
 from tests.support.hosted_scripts import CRASHED, ddp, hosted
 from tests.support.lines import Line, points
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 SLOPES = [1.0, -2.0, 3.0]
 
 

@@ -16,7 +16,7 @@ from lightning_dopt import SlowLinkStrategy
 from lightning_dopt.sites.metrics import best, exchange
 from tests.support.hosted_scripts import ddp, hosted
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

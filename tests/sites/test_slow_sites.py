@@ -39,6 +39,7 @@ def settled(run, name):
     return [offer for record in records for offer in record["counted"] if offer["name"] == name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slower", "slow_site"), [(3, 1), (10, 1), (18, 1), (3, 0)])
 def test_unequal_sites_process_nine_tenths_of_their_own_samples_in_short_rounds(slower, slow_site):
     run = hosted_run(plans.slow_link(), 300)
@@ -55,6 +56,7 @@ def test_unequal_sites_process_nine_tenths_of_their_own_samples_in_short_rounds(
     assert sum(f"give it 1/{slower} of its batch size" in line for line in run.said) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower", [3, 18])
 def test_each_step_of_a_slow_site_is_sent_once_in_each_fragment(slower):
     run = hosted_run(plans.slow_link(), 300, train=climb)
@@ -65,6 +67,7 @@ def test_each_step_of_a_slow_site_is_sent_once_in_each_fragment(slower):
     assert sum(offer["steps"] for offer in slow) / 4 == pytest.approx(130 / slower, rel=0.15)
 
 
+@pytest.mark.slow
 def test_a_slow_site_does_not_shorten_the_outer_step():
     def distance_in_the_end(seconds):
         run, seen = hosted_run(plans.slow_link(), 300), {}
@@ -91,6 +94,7 @@ def test_how_far_a_change_is_stretched(steps, norm, factor):
     assert [offer.stretch for offer in closing.stretched([fast, slow])] == [1.0, factor]
 
 
+@pytest.mark.slow
 def test_statistics_of_batch_norm_are_not_stretched():
     run = hosted_run(plans.slow_link(), 120)
     run.tensors = lambda: small() | {"buffer": torch.full((3,), 5.0)}
@@ -104,6 +108,7 @@ def test_statistics_of_batch_norm_are_not_stretched():
     assert max(offer.get("stretch", 1.0) for offer in settled(run, "1")) > 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower", [3, 10])
 def test_a_slow_site_with_several_pending_rounds_survives_an_outage(slower):
     run = hosted_run(plans.slow_link(), 600)
@@ -114,6 +119,7 @@ def test_a_slow_site_with_several_pending_rounds_survives_an_outage(slower):
     assert rungs_of(run)[-20] == (2, 4)
 
 
+@pytest.mark.slow
 def test_a_slow_site_behind_a_narrow_link_gets_rounds_that_count_it():
     def size(key, length):
         return 1e4 * length if key.startswith("data") else length
@@ -125,6 +131,7 @@ def test_a_slow_site_behind_a_narrow_link_gets_rounds_that_count_it():
     assert all("1" in [offer["name"] for offer in record["counted"]] for record in run.records[-10:])
 
 
+@pytest.mark.slow
 def test_a_stop_ends_a_slow_site_with_the_same_model():
     run = hosted_run(plans.slow_link(), 600)
 
@@ -139,6 +146,7 @@ def test_a_stop_ends_a_slow_site_with_the_same_model():
     assert ended < 50
 
 
+@pytest.mark.slow
 def test_the_slow_site_takes_all_steps_once_the_fast_one_has_ended():
     run = hosted_run(plans.slow_link(), 200)
     sites = train_at_host(run, [0.25, 2.5], [NEAR, FAR], steps=[120, 200])
@@ -146,6 +154,7 @@ def test_the_slow_site_takes_all_steps_once_the_fast_one_has_ended():
     assert sites[1].skipped <= 120
 
 
+@pytest.mark.slow
 def test_a_site_that_is_far_too_slow_holds_nobody_up_and_is_told_so():
     run = hosted_run(plans.slow_link(), 600)
     sites = train_at_host(run, [0.05, 2.5], [NEAR, NEAR], starts=[0, 2])

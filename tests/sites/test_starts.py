@@ -20,7 +20,7 @@ from tests.support.site_fits import alone, site
 from tests.support.trainer_tools import Regressor, flat, regression, trainer
 from tests.support.virtual_sites import files
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Dies(Callback):

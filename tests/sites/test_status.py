@@ -28,6 +28,7 @@ def samples(text):
     return list(samples_of(text).values())
 
 
+@pytest.mark.slow
 def test_samples_are_counted_once_although_the_rounds_change():
     run = hosted_run(plans.slow_link(), 200)
     train_at_host(run, [0.05, 0.05], [{}, {"latency": 0.2}])
@@ -39,6 +40,7 @@ def test_samples_are_counted_once_although_the_rounds_change():
     assert 0 < samples(shown(run, rounds=2))[0] < trained[0]
 
 
+@pytest.mark.slow
 def test_samples_from_an_outage_count_when_their_site_returns():
     run = hosted_run(plans.slow_link(), 200)
     train_at_host(run, [0.5, 0.5], [{}, {"outages": [(10, 80)]}])
@@ -48,6 +50,7 @@ def test_samples_from_an_outage_count_when_their_site_returns():
     assert re.search(r"step \d+: 1 returned from training alone; its model was merged with a weight of \d\d%", text)
 
 
+@pytest.mark.slow
 def test_the_traffic_of_signs_is_that_of_the_stored_messages(monkeypatch):
     sent = []
 

@@ -24,7 +24,7 @@ from lightning_dopt_command.store import stores
 from lightning_dopt_command.store.client import Client
 from lightning_dopt_command.store.host.invitation import VARIABLE
 from lightning_dopt_command.store.stores import BucketStore, RefusedError, open_store
-from tests.support import hosts, s3
+from tests.support import hosts, s3, tools
 from tests.support.clock import real_time
 from tests.support.full import FULL
 from tests.support.real_sites import chaos, in_fork, in_forks
@@ -35,7 +35,7 @@ from tests.support.trainer_tools import Regressor, regression, trainer
 def bucket(tmp_path_factory):
     """The options of a client."""
     if s3.MISSING:
-        pytest.skip(s3.MISSING)
+        tools.missing(s3.MISSING)
     with s3.server(tmp_path_factory.mktemp("s3")) as port:
         yield s3.options(port)
 
@@ -57,6 +57,7 @@ def place(request, tmp_path):
     return f"s3://{s3.BUCKET}/{uuid.uuid4().hex}/run", request.getfixturevalue("bucket")
 
 
+@pytest.mark.slow
 def test_the_requests(place):
     async def use():
         store, large = open_store(*place), os.urandom(9_000_000)
@@ -75,6 +76,7 @@ def test_the_requests(place):
     in_fork(use)
 
 
+@pytest.mark.slow
 def test_racing_processes_read_one_whole_winner(place):
     keys = 100 if FULL else 30 if place[1] is None else 6
 
@@ -89,12 +91,14 @@ def test_racing_processes_read_one_whole_winner(place):
     assert all(theirs == first for theirs in others)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_kills_and_a_pause_leave_one_history(place, tmp_path):
     kills = 30 if FULL else 3
     assert chaos(*place, tmp_path, kills).rounds >= 2 * kills + 30
 
 
+@pytest.mark.slow
 def test_two_sealed_sites_train_through_s3_and_the_commands_read_the_run(bucket, tmp_path):
     pytest.importorskip("cryptography")
     url = f"s3://{s3.BUCKET}/sealed"
@@ -117,6 +121,7 @@ def test_two_sealed_sites_train_through_s3_and_the_commands_read_the_run(bucket,
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(one), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_wrong_keys_are_refused_in_one_line(bucket):
     async def enter():
         store = open_store(f"s3://{s3.BUCKET}/run", bucket | {"secret_access_key": "wrong"})
@@ -159,6 +164,7 @@ def behind_a_relay(bucket, use, **options):
     return in_fork(run)
 
 
+@pytest.mark.slow
 @real_time
 def test_a_slow_bucket_outlasts_every_timeout(bucket, monkeypatch):
     monkeypatch.setattr(stores, "STALL", 1.0)
@@ -178,6 +184,7 @@ def test_a_slow_bucket_outlasts_every_timeout(bucket, monkeypatch):
     behind_a_relay(bucket, use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", ["get", "keys", "delete", "put", "create"])
 def test_a_request_to_a_bucket_ends_when_it_stalls_and_can_be_repeated(bucket, monkeypatch, request_):
     monkeypatch.setattr(stores, "STALL", 1.0)
@@ -211,6 +218,7 @@ def test_a_timeout_in_the_options_is_the_only_limit_of_an_upload(bucket, monkeyp
     assert behind_a_relay(bucket, use, timeout="1h")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "options"),
     [

@@ -32,7 +32,7 @@ from tests.support.trainer_tools import Regressor, adam, flat, mlp, on_ranks, re
 from tests.support.versions import SHARDS
 from tests.support.virtual_sites import files, records
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 SLOW_LINK = plans.slow_link(4)
 
 

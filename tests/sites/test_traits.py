@@ -10,7 +10,7 @@ from lightning_dopt_command.store import log
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.trainer_tools import Regressor, regression
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 class WithoutRate(Regressor):

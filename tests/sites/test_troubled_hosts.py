@@ -11,6 +11,7 @@ from tests.support.virtual_host import HostLink, counted_samples, have_one_model
 from tests.support.virtual_store import run_virtually
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refused", ["", "data/"], ids=["all writes", "large writes"])
 def test_machines_train_through_a_full_disk_and_merge_their_work(refused):
     run = hosted_run(plans.slow_link(), 100)

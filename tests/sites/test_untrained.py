@@ -14,7 +14,7 @@ from lightning_dopt_command.store.log import Offer
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.whole_models import Unseeded, assert_equal, assert_one_model, loader, loss_of, state_of
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 class WithTeacher(Unseeded):

@@ -58,6 +58,7 @@ def variates_after(*machines):
     return [site.variates.variates for site in run_virtually(story())]
 
 
+@pytest.mark.slow
 def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero():
     run = Run(plan(), 320, tensors=start)
     variates = variates_after(machine(run, 0), machine(run, 1, samples=12), machine(run, 2, after=120))
@@ -65,6 +66,7 @@ def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero():
     assert sum("have different data" in line for line in run.said) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns", [False, True])
 def test_after_a_death_the_others_begin_again(returns):
     run = Run(plan(control_variates=True), 160, tensors=start)
@@ -73,6 +75,7 @@ def test_after_a_death_the_others_begin_again(returns):
     assert imbalance(variates) < 1e-3
 
 
+@pytest.mark.slow
 def test_by_default_only_the_output_layer_has_them():
     run = Run(dopt.plans.slow_link(), 160, tensors=start)
     hosted = variates_after(machine(run, 0), machine(run, 1))
@@ -82,6 +85,7 @@ def test_by_default_only_the_output_layer_has_them():
         torch.testing.assert_close(first.values["layers.3.weight"], -second.values["layers.3.weight"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("differ", [False, True])
 def test_different_classes_switch_them_on_in_the_first_round(differ):
     run = Run(dopt.plans.slow_link(), 36, tensors=start, options={"min_sites": 2})
@@ -89,6 +93,7 @@ def test_different_classes_switch_them_on_in_the_first_round(differ):
     assert [bool(each.values) for each in variates_after(*machines)] == [differ] * 2
 
 
+@pytest.mark.slow
 def test_all_machines_lower_the_momentum_alike_also_one_that_comes_late():
     run = Run(plan(ramp=1), 160, tensors=start)
 
@@ -102,6 +107,7 @@ def test_all_machines_lower_the_momentum_alike_also_one_that_comes_late():
         torch.testing.assert_close(other.weights.tensors, first.weights.tensors, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_after_an_outage_they_add_up_to_zero_again():
     run = Run(plan(control_variates=True), 440, tensors=start, bucket=HostBucket())
     links = [HostLink(run.bucket), HostLink(run.bucket, outages=[(60, 200)])]
@@ -116,6 +122,7 @@ def test_after_an_outage_they_add_up_to_zero_again():
     assert imbalance(variates) < 1e-3
 
 
+@pytest.mark.slow
 def test_the_last_machine_has_none():
     run = Run(plan(control_variates=True), 120, tensors=start)
     dead, last = variates_after(machine(run, 1, dies_at=40), machine(run, 0))
@@ -123,6 +130,7 @@ def test_the_last_machine_has_none():
     assert not last.values
 
 
+@pytest.mark.slow
 def test_sites_take_the_own_steps_of_fixed_ranks():
     rounds = dopt.plans.slow_link(32, fragments=4, overlap=8, codec=dopt.compress.Identity())
     run = Run(rounds, 80, tensors=start, options={"min_sites": 2})
@@ -136,6 +144,7 @@ def test_sites_take_the_own_steps_of_fixed_ranks():
         assert (seen[75][name] - expected).norm() < 0.01 * expected.norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_second", "warnings"), [(1e9, 0), (5e3, 2)])
 def test_a_run_that_cannot_pay_off_says_so_once(bytes_per_second, warnings):
     def size(key, length):
@@ -163,7 +172,7 @@ class Regression(LightningModule):
         return adam(self.parameters())
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_trainer_comes_near_ddp_on_hosted_machines_and_on_ranks(tmp_path):
     def script(machine, **options):
         module = Regression(machine.number)
@@ -204,7 +213,7 @@ class SmallClassifier(LightningModule):
         return torch.optim.SGD(self.parameters(), 0.3)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_small_model_ends_with_the_loss_of_ddp_on_hosted_machines_and_on_ranks(tmp_path):
     def script(machine, **options):
         module = SmallClassifier(machine.number)
@@ -221,7 +230,7 @@ def test_a_small_model_ends_with_the_loss_of_ddp_on_hosted_machines_and_on_ranks
         assert "have different data" in str(outcomes[0].said)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_devices_of_a_hosted_machine_stay_equal(tmp_path):
     class Checked(Regression):
         def on_train_batch_end(self, *_):

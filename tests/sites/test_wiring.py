@@ -37,7 +37,7 @@ class Words(LightningModule):
         return DataLoader(torch.arange(32), 4, shuffle=True)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_records_have_the_number_of_machines_and_the_tables(tmp_path):
     hosted(lambda machine: machine.trainer(max_steps=16).fit(Words()), tmp_path)
     rounds = [record for record in records(files(tmp_path / "objects")) if record["counted"]]
@@ -45,7 +45,7 @@ def test_records_have_the_number_of_machines_and_the_tables(tmp_path):
     assert {name for record in rounds for name in record.get("without_momentum", ())} == {"table.weight"}
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [8, 9])
 def test_a_machine_recovers_from_one_batch_that_is_not_finite(tmp_path, step):
     def script(machine):
@@ -58,7 +58,7 @@ def test_a_machine_recovers_from_one_batch_that_is_not_finite(tmp_path, step):
     assert {len(record["counted"]) for record in later} == {2}
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_machines_of_a_plain_loop_draw_different_numbers(tmp_path):
     def script(machine):
         torch.manual_seed(0)
@@ -74,6 +74,7 @@ def test_machines_of_a_plain_loop_draw_different_numbers(tmp_path):
     assert len({run.result for run in hosted(script, tmp_path, machines=3)}) == 3
 
 
+@pytest.mark.slow
 def test_a_model_that_is_cheap_to_upload_counts_after_an_outage_and_error_feedback_is_reset(monkeypatch):
     rejoin = Outages.rejoin
     residuals = []
@@ -96,6 +97,7 @@ def test_a_model_that_is_cheap_to_upload_counts_after_an_outage_and_error_feedba
     assert residuals == [(True, 0.0)]
 
 
+@pytest.mark.slow
 def test_the_wait_after_the_last_step_is_not_reported_as_waiting(tmp_path, monkeypatch):
     def script(machine):
         class WaitsLong(Regressor):

@@ -79,6 +79,7 @@ def test_a_folder_with_other_files_is_refused() -> None:
     assert isinstance(raised.value, Refusal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights_only", [False, True])
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS])
 def test_a_disk_that_fails_during_a_save_is_one_line(monkeypatch, number: int, weights_only: bool) -> None:
@@ -87,6 +88,7 @@ def test_a_disk_that_fails_during_a_save_is_one_line(monkeypatch, number: int, w
         fit(weights_only=weights_only)
 
 
+@pytest.mark.slow
 def test_a_read_only_disk_is_one_line_before_training(monkeypatch) -> None:
     read_only = failing(OSError(errno.EROFS, "Read-only file system"))
     monkeypatch.setattr(own_paths, "tempfile", SimpleNamespace(TemporaryFile=read_only))
@@ -94,6 +96,7 @@ def test_a_read_only_disk_is_one_line_before_training(monkeypatch) -> None:
         fit()
 
 
+@pytest.mark.slow
 def test_a_damaged_file_of_a_rank_is_one_line() -> None:
     fit()
     (file,) = Path("saved").glob("a.ckpt.replicas/*/*.ckpt")
@@ -102,12 +105,14 @@ def test_a_damaged_file_of_a_rank_is_one_line() -> None:
         fit("--ckpt_path=saved/a.ckpt")
 
 
+@pytest.mark.slow
 def test_a_missing_file_is_one_line() -> None:
     # Only the store looks for an address; the command line checks local paths itself.
     with pytest.raises(BadInputError, match="does not exist"):
         fit("--ckpt_path=memory://missing/a.ckpt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights_only", [False, True])
 def test_a_bug_in_a_save_keeps_its_traceback(monkeypatch, weights_only: bool) -> None:
     bug = ValueError("too many values to unpack")
@@ -118,6 +123,7 @@ def test_a_bug_in_a_save_keeps_its_traceback(monkeypatch, weights_only: bool) ->
     assert traceback.extract_tb(bug.__traceback__)[-1].name == "fail"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [lambda data: data[:200], lambda data: b"", lambda data: b"some text"])
 def test_a_damaged_main_file_is_one_line(damage) -> None:
     fit()

@@ -23,6 +23,7 @@ def test_at_most_four_of_our_classes_are_above_slow_link() -> None:
     assert len(above) <= 4, above
 
 
+@pytest.mark.slow
 def test_the_check_of_unknown_options_hides_no_option() -> None:
     assert list(inspect.signature(BaseStrategy).parameters) == ["timeout", "process_group_backend", "options"]
     assert list(inspect.signature(dopt.SiteStrategy).parameters)[:2] == ["url", "plan"]

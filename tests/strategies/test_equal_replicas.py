@@ -40,6 +40,7 @@ def test_the_ranks_that_differ_are_named(wrong: dict[int, float], others: str, u
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_equal_replicas_train_on_as_without_it() -> None:
     compared, plain = run(COMPARED, {}), run(COMPARED.guarded(False, "auto", 0), {})
     assert all(

@@ -52,7 +52,7 @@ from tests.support.trainer_tools import Regressor, regression, trainer
 # ---------------------------------------------------------------------- a rank that fails
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "plan"), [("all-reduce", plans.local_sgd(2)), ("exchange", plans.gossip(Ring()))])
 def test_a_rank_raises(kind: str, plan: Plan) -> None:
     ended = run(fit(Troubled(crash, rank=1, step=5), plan, 3), 3)
@@ -65,7 +65,7 @@ def test_a_rank_raises(kind: str, plan: Plan) -> None:
         )
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_rank_is_killed() -> None:
     ended = run(fit(Troubled(die, rank=1, step=5), plans.local_sgd(2), 3), 3)
     assert ended[1].code == -signal.SIGKILL
@@ -76,7 +76,7 @@ def test_a_rank_is_killed() -> None:
         )
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_rank_0_is_killed() -> None:
     """It kept the store that the others read who failed from."""
     ended = run(fit(Troubled(die, rank=0, step=5), plans.local_sgd(2), 3), 3)
@@ -87,7 +87,6 @@ def test_rank_0_is_killed() -> None:
         )
 
 
-@pytest.mark.trainer
 @pytest.mark.slow
 @real_time
 def test_a_rank_hangs_or_is_stopped() -> None:
@@ -123,7 +122,7 @@ def test_a_rank_hangs_or_is_stopped() -> None:
                 assert "in hang\n" in last.text  # where it was
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_rank_fails_elsewhere() -> None:
     """In ``setup``, in validation and while saving the others wait in communication of Lightning's own."""
     every = ModelCheckpoint(every_n_train_steps=4)
@@ -140,7 +139,7 @@ def test_a_rank_fails_elsewhere() -> None:
         only_line(ended[0], "rank 0, " + pattern)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["OnExceptionCheckpoint", "ModelCheckpoint"])
 def test_a_checkpoint_on_exception_does_not_wait(tmp_path: Path, kind: str) -> None:
     """The replica of the failing rank is saved and its error shows at once; DDP waits for the timeout here."""
@@ -159,7 +158,7 @@ def test_a_checkpoint_on_exception_does_not_wait(tmp_path: Path, kind: str) -> N
     assert sorted(saved.values())[:2] == [5, 7] or sorted(saved.values())[:2] == [5, 8], saved
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_failed_save_leaves_the_one_before(tmp_path: Path) -> None:
     class Full(Troubled):
         def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
@@ -184,7 +183,7 @@ def slow_until(signaled: Path) -> Troubled:
     return Troubled(lambda: say("slow") or until(signaled.exists), 1, 7)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [False, True])
 def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
     """Also if it finds rank 0 waiting for rank 1, where Lightning's own handler waits for ever."""
@@ -203,7 +202,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
     assert steps == {11} if not late else steps in ({8}, {11}, {12})  # one meeting later than rank 0 got the signal
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stop_signal, "INTERRUPT_PATIENCE", SOON)
     job = fit(
@@ -222,7 +221,7 @@ def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.M
     assert set(saved.values()) == {11}
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_an_error_within_backward_is_told_and_the_run_saved(tmp_path: Path) -> None:
     """Gradients have left by then, which nobody will wait for."""
 
@@ -238,21 +237,21 @@ def test_an_error_within_backward_is_told_and_the_run_saved(tmp_path: Path) -> N
     assert len([p for p in tmp_path.rglob("*") if p.is_file()]) == 3
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sigterm_to_rank_0_alone_stops_all() -> None:
     ended = run(fit(Troubled(terminate, 0, 5), plans.local_sgd(4), 3), 3)
     assert [e.code for e in ended.values()] == [0, 0, 0]
     assert not any(e.errors for e in ended.values())
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sigterm_to_the_only_rank(tmp_path: Path) -> None:
     ended = run(fit(Troubled(terminate, 0, 5), Plan(), 1, callbacks=[OnExceptionCheckpoint(str(tmp_path))]), 1)
     assert ended[0].code == 0
     assert [torch.load(p, weights_only=False)["global_step"] for p in tmp_path.glob("*.ckpt")] == [6]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sigterm_does_not_wait_long_for_the_next_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stop_signal, "PATIENCE", 0.0)
     ended = run(fit(Troubled(terminate, 1, 5), plans.local_sgd(1000), 2), 2)
@@ -263,7 +262,7 @@ def test_sigterm_does_not_wait_long_for_the_next_sync(monkeypatch: pytest.Monkey
 # ---------------------------------------------------------------------- start-up
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_rank_never_starts() -> None:
     job = fit(Regressor(), plans.local_sgd(4), 2, timeout=3.0)
     with Processes(job, 2, [0]) as first, Processes(job, 2, [1]) as second:
@@ -314,7 +313,7 @@ def _state(pid: int) -> str:
         return "Z"
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("what", "bad"), [(crash, 1), (die, 0), (hang, 1)])
 def test_with_forked_processes(what: Callable[[], None], bad: int) -> None:
     def job(rank: int) -> None:
@@ -347,7 +346,6 @@ trainer(ReplicaStrategy(plan=plans.local_sgd(2)), 2, max_epochs=1).fit(broken.Tr
 """
 
 
-@pytest.mark.trainer
 @pytest.mark.slow
 def test_with_the_script_started_again(tmp_path: Path) -> None:
     """``popen``, the default."""
@@ -384,6 +382,7 @@ def _session(leader: int) -> list[int]:
 # ---------------------------------------------------------------------- notes
 
 
+@pytest.mark.slow
 def test_notes_name_the_first_failure() -> None:
     store = dist.HashStore()
     watches = [Watch(store, rank, 4) for rank in range(4)]
@@ -396,6 +395,7 @@ def test_notes_name_the_first_failure() -> None:
     assert watches[2].diagnose("parameters", 7) == ""  # all have given a sign of life; nobody is to blame
 
 
+@pytest.mark.slow
 def test_notes_name_who_is_silent() -> None:
     store = dist.HashStore()
     one, two = Watch(store, 1, 4, patience=50.0), Watch(store, 2, 4, patience=50.0)
@@ -413,6 +413,7 @@ def test_a_failure_before_the_first_step() -> None:
     assert who == "rank 0, which failed before the first step with FileNotFoundError: train.csv"
 
 
+@pytest.mark.slow
 def test_rank_0_stays_until_all_have_read_whose_fault_it_is() -> None:
     """The store ends with its process. Where nobody is to blame, or rank 0 is, there is nothing to wait for."""
 
@@ -486,6 +487,7 @@ def watched(monkeypatch: pytest.MonkeyPatch, store: Any, seconds: float) -> bool
     return ended == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_the_watch_ends_the_process(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     failed = dist.HashStore()

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import lightning_dopt as dopt
 from tests.support.trainer_tools import Regressor, on_ranks, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 MEANS, DEVIATIONS = torch.tensor([40.75, -73.98, 2020.0, 101325.0]), torch.tensor([0.03, 0.03, 1.0, 30.0])
 
 

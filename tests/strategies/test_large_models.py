@@ -20,7 +20,7 @@ from lightning_dopt.processes import stop_signal
 from lightning_dopt.strategies.base import consensus
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 SLOW, FAST = dopt.Link(mbit=0.2), dopt.Link(mbit=1000)
 
 

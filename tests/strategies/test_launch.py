@@ -20,7 +20,7 @@ from tests.support.broken import Processes, no_environment, torchrun_environment
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import os

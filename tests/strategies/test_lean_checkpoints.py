@@ -24,7 +24,7 @@ from tests.support.own_disks import Nodes
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 from tests.support.wide_model import COPY, wide
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def frozen():

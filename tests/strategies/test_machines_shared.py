@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 from unittest import mock
 
 import pytest
 
 from lightning_dopt.compress import _native
 from lightning_dopt.strategies.elastic.runtime.workers import Workers
+from tests.support import tools
 
 
 def gpus_of(numbers, **options):
@@ -43,7 +43,8 @@ def test_a_library_that_another_user_could_have_written_is_not_loaded(own, mode,
     assert (_native._state["library"] is not None) == loads
 
 
-@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+@pytest.mark.slow
+@tools.needs_program("cc")
 def test_the_library_is_built_for_its_user_alone_whatever_the_umask(tmp_path, monkeypatch):
     monkeypatch.setattr(_native, "library", lambda: tmp_path / "cache" / "loops.so")
     monkeypatch.setattr(_native, "_state", {})

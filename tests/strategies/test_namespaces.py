@@ -56,6 +56,7 @@ pytorch_lightning.Trainer(strategy="diloco", accelerator="cpu", devices=2)
 """
 
 
+@pytest.mark.slow
 def test_a_project_on_pytorch_lightning_trains(tmp_path: Path) -> None:
     script = tmp_path / "project.py"
     script.write_text(SCRIPT)
@@ -65,6 +66,7 @@ def test_a_project_on_pytorch_lightning_trains(tmp_path: Path) -> None:
     assert "DiLoCoStrategy 3 False" in done.stdout, done.stderr[-3000:]
 
 
+@pytest.mark.slow
 def test_the_other_package_is_told_what_to_do(tmp_path: Path) -> None:
     """In a fork of this process, which has imported ``lightning``."""
     script = tmp_path / "project.py"

@@ -25,6 +25,7 @@ class Stream(IterableDataset):
         return iter([(torch.ones(4), torch.ones(1))] * self.count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "n", "said"),
     [

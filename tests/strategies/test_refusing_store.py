@@ -32,11 +32,11 @@ from lightning_dopt.export import export_checkpoint
 from lightning_dopt.outer import Nesterov
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, LocalSteps
 from tests.contracts.subjects import lighthouse
-from tests.support.full import FULL
+from tests.support.full import FULL, strided
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, sgd, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 ERRORS = {"denied": errno.EACCES, "not found": errno.ENOENT, "full": errno.ENOSPC}
 FAULTS = [*ERRORS, "cut short", "dropped"]
 LAST, OLD, NEW = (f"failing://run/{name}.ckpt" for name in ("last", "old", "new"))
@@ -199,7 +199,7 @@ class Table(Callback):
         self.replace(trainer, before, "", ())
         requests = [(rank, k + 1) for rank, count in enumerate(gathered(Failing.requests)) for k in range(count)]
         cases = list(itertools.product(requests, FAULTS, (1, 10**6) if FULL else (1,)))
-        for (rank, first), fault, length in cases[:: self.stride]:
+        for (rank, first), fault, length in strided(cases, self.stride):
             when = range(first, first + length) if rank == trainer.global_rank else ()
             told = self.replace(trainer, before, fault, when)
             assert set(gathered(told)) == {told}, "all ranks learn of a save that has failed"
@@ -235,7 +235,7 @@ def rows():
         stride = 1 if ranks == 1 and name in ("replica", "pipeline", "zeroth_order") else 7
         stride = (17 if ranks == 1 else 31) if name.startswith("sharded") else stride
         marks = [SHARDS] * name.startswith("sharded")
-        yield pytest.param(name, ranks, 1 if FULL else stride, marks=marks, id=name + "-two_ranks" * (ranks - 1))
+        yield pytest.param(name, ranks, stride, marks=marks, id=name + "-two_ranks" * (ranks - 1))
 
 
 @pytest.mark.timeout(600)

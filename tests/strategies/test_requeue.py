@@ -54,6 +54,7 @@ class Warned(Callback):
             os.kill(os.getpid(), self.signal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_preempted_run_is_resumed_exactly(name: str, tmp_path: Path) -> None:
     """SIGTERM reaches rank 1 a step later; what a callback saves on the exception belongs together and holds the mean."""
@@ -82,6 +83,7 @@ def test_a_preempted_run_is_resumed_exactly(name: str, tmp_path: Path) -> None:
     assert len(list(tmp_path.glob("on_exception.ckpt.replicas/*"))) == 1
 
 
+@pytest.mark.slow
 def test_a_run_that_is_stopped_between_two_epochs_goes_on_exactly(tmp_path: Path) -> None:
     """Then no loader has begun with the new epoch, for which it will draw random numbers."""
 
@@ -124,6 +126,7 @@ def scontrol(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*STRATEGIES, "pipeline"])
 def test_the_job_is_saved_and_requeued(name: str, scontrol: Path, tmp_path: Path) -> None:
     def job(rank: int) -> tuple[Tensor, Tensor, Tensor]:
@@ -147,6 +150,7 @@ def test_the_job_is_saved_and_requeued(name: str, scontrol: Path, tmp_path: Path
     assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.ckpt"))) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [6, 8], ids=["within an epoch", "at its end"])
 @pytest.mark.parametrize("strategy", [AsyncGossipStrategy, AsyncLocalStrategy])
 def test_a_rank_is_warned_while_another_waits_to_validate(

@@ -164,6 +164,7 @@ def batches_of(loader: Any) -> list[list[float]]:
     return out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_pass_is_a_function_of_its_start(workers: int) -> None:
     def loader(seed: int) -> SeededLoader:
@@ -226,6 +227,7 @@ def test_other_loaders_may_draw_for_each_batch(loader: Any) -> None:
     assert may_draw(loader)
 
 
+@pytest.mark.slow
 def test_workers_and_global_numbers_are_those_of_an_ordinary_loader() -> None:
     loader = DataLoader(Noisy(), BATCH, shuffle=True, num_workers=1)
     torch.manual_seed(4)
@@ -475,17 +477,20 @@ def unequal_resumes(folder: Path, places: tuple[str, ...], every: int = 1, **opt
 KINDS = ["random", "distributed", "generator", "drawing", "stream", "two", "two-stream"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_resume_after_any_batch(kind: str, tmp_path: Path) -> None:
     assert unequal_resumes(tmp_path, ("batch", "epoch"), kind=kind, max_epochs=2) == (2 * PER_EPOCH + 2, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["random", "distributed"])
 def test_resume_with_worker_processes(kind: str, tmp_path: Path) -> None:
     count, wrong = unequal_resumes(tmp_path, ("batch", "epoch"), 3, kind=kind, workers=2, max_epochs=2)
     assert (count, wrong) == (4, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -512,6 +517,7 @@ def test_resume_anywhere_under_options_of_the_trainer(options: dict[str, Any], t
     assert wrong == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"max_epochs": 3}, {"max_steps": 2 * PER_EPOCH + 3}, {"max_epochs": 4, "module": Skipping}], ids=str
 )
@@ -530,6 +536,7 @@ def test_resume_of_a_resumed_run(options: dict[str, Any], tmp_path: Path) -> Non
             assert resumed.current_epoch == trainer.current_epoch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["distributed", "stream"])
 @pytest.mark.parametrize("validate", [False, True])
 def test_resume_of_a_run_that_max_steps_ended(kind: str, validate: bool, tmp_path: Path) -> None:
@@ -548,6 +555,7 @@ def test_resume_of_a_run_that_max_steps_ended(kind: str, validate: bool, tmp_pat
             assert resumed.current_epoch == 3
 
 
+@pytest.mark.slow
 def test_resume_from_model_checkpoints(tmp_path: Path) -> None:
     save = pl.callbacks.ModelCheckpoint(tmp_path, filename="{step}", every_n_train_steps=3, save_top_k=-1)
     options: dict[str, Any] = {"validate": True, "val_check_interval": 2, "max_epochs": 2}
@@ -557,12 +565,14 @@ def test_resume_from_model_checkpoints(tmp_path: Path) -> None:
     assert all(equal(fit(ckpt=path, **options)[0], full) for path in paths)
 
 
+@pytest.mark.slow
 def test_validation_does_not_touch_training() -> None:
     without, _ = fit(max_epochs=2)
     assert equal(fit(max_epochs=2, validate=True)[0], without)
     assert equal(fit(max_epochs=2, validate=True, val_check_interval=2)[0], without)
 
 
+@pytest.mark.slow
 def test_a_run_with_the_parts_is_that_without_them() -> None:
     """Seeded shuffling, data from workers, dropout: what Lightning does by itself is not changed."""
     assert equal(fit(max_epochs=2, workers=1)[0], fit(max_epochs=2, workers=1, strategy=Stock)[0])
@@ -590,6 +600,7 @@ class Counter:
         self.restored = state["position"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [Module, Counting])
 @pytest.mark.parametrize("alone", [False, True])
 def test_stateful_loaders_are_left_alone(alone: bool, module: type[Module], tmp_path: Path) -> None:
@@ -606,6 +617,7 @@ def test_stateful_loaders_are_left_alone(alone: bool, module: type[Module], tmp_
         assert counter.fetched == 2 * PER_EPOCH - int(path.stem.split("-")[-1])
 
 
+@pytest.mark.slow
 def test_resume_after_an_exception_repeats_the_batch(tmp_path: Path) -> None:
     class Failing(Module):
         fail_at: int | None = None
@@ -660,6 +672,7 @@ def test_other_data_is_refused(tmp_path: Path) -> None:
         fit("two", ckpt=save.saved[2], max_epochs=2)
 
 
+@pytest.mark.slow
 def test_without_the_parts_resume_is_not_exact(tmp_path: Path) -> None:
     """The comparison used above can fail, for each thing the parts restore."""
     places = ("batch", "validation", "epoch")
@@ -669,6 +682,7 @@ def test_without_the_parts_resume_is_not_exact(tmp_path: Path) -> None:
     assert len([name for name in wrong if not name.endswith(f"-{2 * PER_EPOCH}.ckpt")]) == 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "options"),
     [

@@ -35,6 +35,7 @@ def rows(run):
     return torch.cat([run.stacked(name) for name in run.replicas[0]], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"outer_momentum": 0.5}])
 def test_with_an_outer_option_it_is_streaming_diloco_in_four_bits(options):
     spelled = plans.streaming_diloco(8, 2, 3, 0.5, 0.7, 0.5, "balanced", dopt.ErrorFeedback(E3M0()))
@@ -43,11 +44,13 @@ def test_with_an_outer_option_it_is_streaming_diloco_in_four_bits(options):
     assert ours.bytes == theirs.bytes
 
 
+@pytest.mark.slow
 def test_in_four_bits_it_ends_near_the_optimum_of_non_iid_ranks():
     best = torch.cat([(0.5 + k) * torch.linspace(1, 2, 64) for k in range(2)])
     assert (rows(simulate(plans.slow_link(), tensors=2, steps=400)).mean(0) - best).norm() < 0.03 * best.norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9), functools.partial(torch.optim.Adam, lr=0.1)],
@@ -91,6 +94,7 @@ def test_fewer_tensors_than_fragments():
     assert ours.bytes == whole.bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync_every", [1, 2, 3, 50])
 @pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"codec": "int8"}], ids=["streaming", "isotropic"])
 def test_any_length_of_a_round_needs_no_other_option(sync_every, options):
@@ -99,6 +103,7 @@ def test_any_length_of_a_round_needs_no_other_option(sync_every, options):
     assert torch.allclose(rows(run).mean(0), best, atol=0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("options", [{"outer_lr": 0.7}, {"codec": "int8"}], ids=["streaming", "isotropic"])
 def test_a_site_is_one_replica(options):
@@ -144,7 +149,8 @@ def test_advice_on_outer_momentum(plan, steps, advice):
     assert (said and said.rpartition(": ")[2]) == advice
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_in_a_trainer_next_to_ddp():
     def one_tensor():
         return nn.Linear(4, 1, bias=False)
@@ -173,7 +179,7 @@ def test_in_a_trainer_next_to_ddp():
     assert first["slow_link"][1] < 1.1 * first["ddp"][1]
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_one_rank():
     module, data = Regressor(), regression(128)
     before = module.loss(data.dataset.tensors).item()
@@ -182,7 +188,8 @@ def test_one_rank():
     assert module.loss(data.dataset.tensors).item() < 0.7 * before
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_trainer_says_what_it_takes_and_resumes_on_that_rung(tmp_path):
     def fit(resume=None):
         strategy, module = SlowLinkStrategy(link=dopt.Link(mbit=1, ms=250), link_step_seconds=0.1), Regressor()

@@ -23,7 +23,7 @@ from tests.support.resumed_fits import noisy_net, run, same_from
 from tests.support.tied_weights import Tied
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, mlp, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 PLAN = plans.diloco(3, codec=Int8())
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from lightning_dopt import LowRank, Plan, RandK, ReplicaStrategy, Simulation, TopK, plans
 from tests.support.trainer_tools import Regressor, on_ranks, regression, shares, trainer
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore:Sync")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Sync")]
 STEPS, LR = 12, 0.1
 
 PLANS: dict[str, Plan] = {

@@ -41,7 +41,7 @@ from tests.support.trainer_tools import (
     trainer,
 )
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def set_flat(module: nn.Module, values: Tensor) -> nn.Module:

@@ -25,7 +25,7 @@ from lightning_dopt import (
 from lightning_dopt.callbacks import Mergeability
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, sgd, shares, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def norm_net() -> nn.Module:

@@ -13,7 +13,7 @@ from torch import Tensor
 from lightning_dopt import Int8, NeuronMask, Plan, ReplicaStrategy, plans
 from tests.support.trainer_tools import Regressor, Trace, flat, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 STEPS = 12
 TOTAL = 4 * 8 + 8 + 8 + 1
 PLANS = {

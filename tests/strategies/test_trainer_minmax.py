@@ -14,7 +14,7 @@ from lightning_dopt import Ascend, ErrorFeedback, Extragradient, Plan, RandK, Re
 from lightning_dopt._utils.random import uniform
 from tests.support.trainer_tools import Regressor, Trace, on_ranks, regression, shares, trainer
 
-pytestmark = [pytest.mark.trainer, pytest.mark.filterwarnings("ignore:Sync")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Sync")]
 LR, STEPS = 0.1, 8
 
 

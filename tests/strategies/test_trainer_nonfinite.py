@@ -12,7 +12,7 @@ from lightning_dopt import ErrorFeedback, ReplicaStrategy, TopK, plans
 from tests.support.inside import gradient_lanes
 from tests.support.trainer_tools import Regressor, Trace, adam, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Failing(Regressor):

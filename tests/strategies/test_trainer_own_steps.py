@@ -19,7 +19,7 @@ import lightning_dopt as dopt
 from lightning_dopt.strategies.base import embeddings
 from tests.support.trainer_tools import Trace, flat, on_ranks, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 METHODS: dict[str, Callable[[], Any]] = {
     "distributed_lion": lambda: "distributed_lion",

@@ -54,6 +54,7 @@ def fit(rank: int, pace: LocalSteps, steps: int, nap: float = 0.0, **options: An
     return module.calls, moved, strategy.pacer.taken if strategy.pacer is not None else -1
 
 
+@pytest.mark.slow
 def test_a_slow_rank_takes_part_of_a_round_and_the_mean_is_of_what_was_done() -> None:
     def job(rank: int) -> tuple[int, torch.Tensor, float]:
         return fit(rank, PACE, H)
@@ -65,6 +66,7 @@ def test_a_slow_rank_takes_part_of_a_round_and_the_mean_is_of_what_was_done() ->
     assert torch.equal(moved_0, moved_1)
 
 
+@pytest.mark.slow
 def test_it_equals_the_simulation_with_the_same_pace() -> None:
     def backward(rank: int, parameters: dict[str, torch.Tensor], step: int) -> None:
         parameters["x"].grad = torch.full((1,), rank + 1.0)
@@ -82,6 +84,7 @@ def test_it_equals_the_simulation_with_the_same_pace() -> None:
     torch.testing.assert_close(moved[:1], run.stacked()[0])
 
 
+@pytest.mark.slow
 def test_the_pace_follows_the_measured_speed() -> None:
     """The second rank needs six times as long per step, so from the second round on it takes one of eight."""
 
@@ -98,15 +101,18 @@ def test_the_pace_follows_the_measured_speed() -> None:
     assert slow == 8 + 2  # the first round is whole
 
 
+@pytest.mark.slow
 def test_with_accumulation_whole_windows_are_left_out() -> None:
     calls = [r[0] for r in on_ranks(lambda rank: fit(rank, PACE, H, accumulate_grad_batches=3))]
     assert calls == [12, 6]
 
 
+@pytest.mark.slow
 def test_a_static_pace_is_no_pace() -> None:
     assert [r[0] for r in on_ranks(lambda rank: fit(rank, LocalSteps(H), 2 * H))] == [8, 8]
 
 
+@pytest.mark.slow
 def test_resume_within_a_round_is_exact(tmp_path: Path) -> None:
     """At step 1 the slow rank is about to leave two steps out."""
 
@@ -139,6 +145,7 @@ def test_refusals() -> None:
         trainer(paced(PACE), devices=4)
 
 
+@pytest.mark.slow
 def test_streaming_with_four_bits_at_an_unequal_pace() -> None:
     """A rank with time for one step of eight takes those at which ranks communicate: 8, then 11 and 15 (arrivals), 12 and 16."""
     plan = plans.streaming_diloco(8, 2, 3, outer_momentum=0.3)

@@ -40,7 +40,7 @@ from tests.support.full import FULL
 from tests.support.resumed_fits import STEPS, run, same_from
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def delta(apply: Any, **options: Any) -> Plan:

@@ -18,7 +18,7 @@ from tests.support.inside import gradient_lanes
 from tests.support.tied_weights import Tied
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, mlp, on_ranks, regression, sgd, shares, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def fitted(plan: Plan | str, module: Any, data: Any = None, **options: Any) -> tuple[Trace, Any]:

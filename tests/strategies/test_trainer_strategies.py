@@ -35,7 +35,7 @@ from tests.support.trainer_tools import (
     trainer,
 )
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", [n for name in NAMES for n in (name, f"{name}_notebook")])

@@ -79,7 +79,7 @@ STARTS = [lambda rank: fit(), with_attach, with_fabric, with_checked_start]
 # ---------------------------------------------------------------------- the start
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [*STARTS, with_another_library])
 def test_the_interface_follows_the_route_to_the_first_machine(pair, job):
     def checked(rank):
@@ -96,7 +96,7 @@ def test_the_interface_of_the_user_stays(monkeypatch):
     assert os.environ[interface.VARIABLE] == "mine0"
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("rank", "whom"), [(0, "rank 1 to connect to 10.77.0.1:"), (1, "rank 0 at 10.77.0.1:")])
 def test_a_machine_alone_says_for_whom_it_waits(pair, monkeypatch, rank, whom):
     monkeypatch.setattr(reminder, "FIRST", 0.0)
@@ -104,7 +104,7 @@ def test_a_machine_alone_says_for_whom_it_waits(pair, monkeypatch, rank, whom):
         processes.wait_for(rank, f" s for {whom}", SOON)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS)
 def test_closed_ports_are_named_on_both_machines(pair, monkeypatch, start):
     monkeypatch.setattr(rendezvous, "_PROBE", 0.5)
@@ -128,7 +128,7 @@ def test_closed_ports_are_named_on_both_machines(pair, monkeypatch, start):
 # ---------------------------------------------------------------------- during training
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_rank_says_for_whom_it_waits_in_a_step(pair, monkeypatch):
     monkeypatch.setattr(reminder, "FIRST", 0.0)
     monkeypatch.setattr(reminder, "AGAIN", 0.0)
@@ -138,7 +138,7 @@ def test_a_rank_says_for_whom_it_waits_in_a_step(pair, monkeypatch):
         processes.wait_for(0, " s for rank 1 at 10.77.0.2 (step 4, ", SOON)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_both_machines_report_a_link_that_drops_packets_and_continue_after_it(pair, monkeypatch, tmp_path):
     monkeypatch.setattr(reminder, "FIRST", 0.0)
     monkeypatch.setattr(contact, "_BEAT", 0.0)
@@ -167,7 +167,7 @@ def test_both_machines_report_a_link_that_drops_packets_and_continue_after_it(pa
         succeeds(processes)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_other_side_of_a_lost_connection_notices_saves_and_resumes(pair, tmp_path):
     """As when a NAT router forgets the connections: rank 1 gets an error, and no packet tells rank 0."""
 
@@ -192,7 +192,7 @@ def test_the_other_side_of_a_lost_connection_notices_saves_and_resumes(pair, tmp
     succeeds(on_machines(pair, lambda rank: train(Resumed(), "last")))
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_lost_connection_is_not_the_end_of_rank_0(pair):
     def job(rank):
         fit(Troubled(hang if rank == 0 else break_connection_to_store, rank, 9), steps=64)
@@ -202,7 +202,7 @@ def test_a_lost_connection_is_not_the_end_of_rank_0(pair):
     assert " rank 0 at 10.77.0.1, which still runs: the connection to it was lost" in error
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_both_machines_stop_and_save_in_the_middle_of_a_long_round(pair, tmp_path):
     def job(rank):
         def lose():
@@ -222,7 +222,7 @@ def test_both_machines_stop_and_save_in_the_middle_of_a_long_round(pair, tmp_pat
         assert torch.load(tmp_path / f"interrupted-rank{rank}.ckpt", weights_only=False)["global_step"] == 9
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_rank_saves_if_only_the_connection_of_gloo_is_lost(pair, tmp_path, lost):
     """One rank gets an error, and its connection stays open for the other. The store still answers."""
@@ -240,7 +240,7 @@ def test_a_rank_saves_if_only_the_connection_of_gloo_is_lost(pair, tmp_path, los
     assert (tmp_path / f"interrupted-rank{1 - lost}.ckpt").exists()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_plain_loop_names_its_wait_and_a_lost_connection(pair, monkeypatch, tmp_path):
     monkeypatch.setattr(reminder, "FIRST", 0.0)
     monkeypatch.setattr(reminder, "AGAIN", 0.0)
@@ -287,7 +287,7 @@ def test_the_numbers_of_a_slower_machine():
     assert speeds.describe([("a", 0.3), ("a", 0.9)]) == ""
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_slower_machine_is_named(pair, tmp_path):
     def job(rank):
         speeds.median = lambda _: (0.3, 0.9)[rank]  # in place of the measured times
@@ -300,7 +300,7 @@ def test_a_slower_machine_is_named(pair, tmp_path):
 # ---------------------------------------------------------------------- signals
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_sigterm_is_acknowledged_while_the_rank_waits_for_another(pair):
     strategy = dopt.LocalSGDStrategy(1)
     with on_machines(pair, lambda rank: fit(Troubled(hang, 1, 3), strategy=strategy)) as processes:
@@ -310,6 +310,7 @@ def test_sigterm_is_acknowledged_while_the_rank_waits_for_another(pair):
         processes.wait_for(0, "SIGTERM received", SOON)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="forks")
 def test_the_signal_of_a_forked_process_is_not_acknowledged():
     def job(rank):

@@ -8,7 +8,7 @@ import lightning_dopt as dopt
 from tests.loops.jobs import said
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Shares(torch.optim.SGD):

@@ -41,7 +41,7 @@ def learn(strategy, rank, sizes, steps=20, save=None, resume=None, loader=None) 
     return module.x.item()
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_three_ranks_learn_the_mean_of_all_examples() -> None:
     def job(rank: int) -> None:
         sizes = [20, 60, 20 * 6]
@@ -56,7 +56,7 @@ def test_three_ranks_learn_the_mean_of_all_examples() -> None:
     on_ranks(job, 3)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_resumed_runs_keep_their_weights(tmp_path) -> None:
     def job(rank: int) -> None:
         # Earlier releases have stored equal shares.
@@ -68,7 +68,7 @@ def test_resumed_runs_keep_their_weights(tmp_path) -> None:
     on_ranks(job)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_plain_loaders_are_counted_and_streams_warn() -> None:
     def job(rank: int) -> None:
         sizes = [36, 144]

@@ -18,7 +18,7 @@ from lightning_dopt.strategies.base import whole
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 WAY = r"^(Pipeline|Sharded)Strategy: [^\n]*`with trainer.strategy.whole_model\(\):` on all ranks[^\n]*$"
 FAMILIES = [
     pytest.param(lambda **options: PipelineStrategy(network="net", whole_at_end=False, **options), id="pipeline"),

@@ -17,7 +17,7 @@ from lightning_dopt.outer.isotropic import Isotropic
 from tests.contracts.table import flat
 from tests.support.trainer_tools import Regressor, adam, quiet, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def fragments(merge, **options):

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import atexit
-import shutil
 from functools import cache
 
 import pytest
 import torch
 
 from benchmarks.gpu.ranks import Ranks
+from tests.support import tools
 from tests.support.versions import needs_torch
 
 DEVICE = "far"
 MARKS = [
-    pytest.mark.trainer,
+    pytest.mark.slow,
     pytest.mark.timeout(600),  # the first test starts an interpreter, and may compile the device
     needs_torch("2.14", "the pretended GPU"),
-    pytest.mark.skipif(shutil.which("c++") is None, reason="the pretended GPU needs a C++ compiler"),
+    tools.needs_program("c++"),
 ]
 PRELOADED = ("tests.support.pretended_gpu", "tests.support.pretended_gpu.quick")
 """Imported once for all ranks."""

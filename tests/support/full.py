@@ -5,10 +5,14 @@ from __future__ import annotations
 import itertools
 import os
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 FULL = os.environ.get("FULL", "0") != "0"
+SLICES = 5
+TURN = int((Path(__file__).parents[2] / ".ci" / "slice").read_text()) // SLICES
+"""How often CI has been through all slices. Samples of large tables move with it, so that all their cells get a turn."""
 
 
 def combinations(*axes: Iterable[Any], together: int = 2) -> list[tuple[Any, ...]]:
@@ -37,3 +41,10 @@ def _covering(rows: list[tuple[int, ...]], together: int) -> list[tuple[int, ...
         used.update(enumerate(row))
         chosen.append(row)
     return sorted(chosen)
+
+
+def strided(cases: Sequence[Any], stride: int) -> Sequence[Any]:
+    """Return one case in ``stride``, beginning at another in each :data:`TURN`; with ``FULL=1`` all."""
+    if FULL:
+        return cases
+    return cases[TURN % min(stride, len(cases)) :: stride]

@@ -11,8 +11,9 @@ from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
-import pytest
 import torch.distributed as dist
+
+from tests.support import tools
 
 DEVICE = "eth0"
 
@@ -40,7 +41,7 @@ def machines(n: int, shape: str = "") -> Iterator[list[str]]:
             commands.append(f"ip netns exec {name} tc qdisc add dev {DEVICE} root {shape}")
     try:
         if not shutil.which("ip") or any(subprocess.run(c.split(), capture_output=True).returncode for c in commands):
-            pytest.skip("needs root and network namespaces")
+            tools.missing("needs root and network namespaces")
         yield names
     finally:
         for name in (switch, *names) if shutil.which("ip") else ():

@@ -8,8 +8,7 @@ import os
 import subprocess
 from pathlib import Path
 
-import pytest
-
+from tests.support import tools
 from tests.support.trainer_tools import on_ranks
 
 _NEW_MOUNTS, _BIND, _RECURSIVE, _PRIVATE = 0x20000, 0x1000, 0x4000, 0x40000
@@ -35,7 +34,7 @@ class Nodes:
 
     def __init__(self, folder: Path, count=2):
         if not _can_mount():
-            pytest.skip("a disk for each node needs the right to make mount namespaces")
+            tools.missing("a disk for each node needs the right to make mount namespaces")
         self.place, self.disks = folder / "run", [folder / f"disk{k}" for k in range(count)]
         for path in (self.place, *self.disks):
             path.mkdir()

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lightning_dopt_command import slow
+from tests.support import tools
 
 ROOT = str(Path(__file__).parents[2])
 ENVIRONMENT = {**os.environ, "PYTHONPATH": ROOT}
@@ -22,7 +23,7 @@ def _quiet_forks(monkeypatch):
 @pytest.fixture(scope="module")
 def _nodes():
     if reason := slow.missing(ms=1):
-        pytest.skip(reason)
+        tools.missing(reason)
 
 
 needs_nodes = pytest.mark.usefixtures("_nodes")

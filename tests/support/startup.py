@@ -3,30 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
-import inspect
 import os
 import sys
 import tempfile
-import traceback
 import warnings
-from functools import cache, lru_cache
+from functools import cache
 from importlib import metadata
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import torch
 import torch.distributed as dist
+from lightning.fabric.plugins.environments import lightning as lightning_environment
 from lightning.fabric.utilities import registry
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
-from lightning.pytorch.utilities import signature_utils
-from torch._subclasses import fake_tensor
-from torch.distributed.elastic.rendezvous import dynamic_rendezvous
-from torch.optim import Optimizer
 
 from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy, SlowLinkStrategy
+from tests.support.full import FULL
+from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 LAZY = (
@@ -42,20 +39,25 @@ LAZY = (
 """Modules that are imported on first use."""
 
 
+def prepare_for_forks() -> None:
+    """Set up the process that runs the tests, from which ranks and machines are forked."""
+    os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
+    with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    lightning_environment.find_free_network_port = free_port
+    torch.set_num_threads(1)
+    # Autograd counts devices at its first backward. Compilers register some, after which forks could not train.
+    torch.zeros(1, requires_grad=True).sum().backward()
+    skip_idle_work()
+
+
 def skip_idle_work() -> None:
-    """Replace functions of torch and Lightning where they have no effect. ``SHORTCUTS=0`` and ``FULL=1`` keep them."""
+    """Replace three functions of torch and Lightning, which saves a third of a tiny fit. ``FULL=1`` keeps them."""
+    if FULL:
+        return
     metadata.entry_points = registry.entry_points = cache(metadata.entry_points)  # searched by each Trainer
     _move_metrics_if_needed()
     _record_if_profiled()
-    _read_signatures_once()
-    if torch.cuda.device_count() == 0:  # asks the driver, and so does each step of Adam
-        torch.cuda.device_count = lambda: 0
-        Optimizer._accelerator_graph_capture_health_check = lambda self: None
-        for name in ("cuda", "xpu", "mtia"):  # torch.manual_seed notes the whole stack for each
-            getattr(torch, name).manual_seed_all = lambda seed: None
-    dynamic_rendezvous.get_method_name = lambda depth=2: ""  # torchrun reads the source of the whole stack for its log
-    # So does each new operation on a DTensor, for the text of an error.
-    fake_tensor.traceback = SimpleNamespace(**vars(traceback) | {"extract_stack": list})
 
 
 def _move_metrics_if_needed() -> None:
@@ -76,16 +78,6 @@ def _record_if_profiled() -> None:
     enter, leave = label.__enter__, label.__exit__
     label.__enter__ = lambda self: enter(self) if torch.autograd.profiler._is_profiler_enabled else self
     label.__exit__ = lambda self, *error: leave(self, *error) if self.record is not None else None
-
-
-def _read_signatures_once() -> None:
-    """Lightning reads the signature of a step for each batch, and for each call of ``self.log``."""
-    of_function = lru_cache(256)(inspect.getfullargspec)
-
-    def getfullargspec(hook: Any) -> inspect.FullArgSpec:
-        return of_function(hook.__func__) if inspect.ismethod(hook) else inspect.getfullargspec(hook)
-
-    signature_utils.inspect = SimpleNamespace(getfullargspec=getfullargspec)
 
 
 def warm_up() -> None:

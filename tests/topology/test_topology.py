@@ -202,6 +202,7 @@ def test_round_robin_follows_the_circle_method() -> None:
     assert [RoundRobin().neighbors(6, 1, t) for t in range(5)] == [[4], [5], [3], [0], [2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "distance"), [(4, 0.3333), (8, 0.4286), (16, 0.4667)])
 def test_random_pairs_are_uniform(n: int, distance: float) -> None:
     count = 3000
@@ -393,6 +394,7 @@ def test_error_lines(make: object, message: str) -> None:
         make()  # type: ignore[operator]
 
 
+@pytest.mark.slow
 def test_topologies_can_be_written_in_a_configuration_file() -> None:
     jsonargparse = pytest.importorskip("jsonargparse")
     parser = jsonargparse.ArgumentParser(exit_on_error=False)
@@ -425,6 +427,7 @@ def test_topologies_can_be_written_in_a_configuration_file() -> None:
     assert parse({"class_path": prefix + "Directed", "init_args": {"links": [[1], [0]]}}) == Directed([[1], [0]])
 
 
+@pytest.mark.slow
 def test_pictures(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     svg = draw(OnePeerExponential(), 8, tmp_path / "exponential.svg")

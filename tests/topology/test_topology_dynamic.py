@@ -80,6 +80,7 @@ def test_base_graph_periods(k: int) -> None:
     assert {n: BaseGraph(k).period(n) for n in PERIODS[k]} == PERIODS[k]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_base_graph_is_exact_for_any_number_with_few_partners(k: int) -> None:
     for n in range(1, 65):
@@ -177,6 +178,7 @@ def test_static_equi_rates_hold_for_any_size() -> None:
     assert max(consensus_rate(DEquiStatic(peers, seed).matrix(64)) for seed in range(10)) < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "distance"), [(4, 0.3333), (8, 0.4286), (16, 0.4667), (32, 0.4839)])
 def test_expected_matching(n: int, distance: float) -> None:
     """``(n - 2)/(2(n - 1))``: in expectation each of ``n - 1`` partners has weight ``1/(2(n - 1))``."""
@@ -217,6 +219,7 @@ def test_restricted_matchings_use_the_graphs_links_only() -> None:
     assert max(abs(star[j] - 500) for j in range(1, 5)) < 4.5 * math.sqrt(500)
 
 
+@pytest.mark.slow
 def test_random_pulls_keep_agreement_always_and_the_mean_in_expectation() -> None:
     n, p = 6, 0.3
     topology = RandomPull(p, seed=1)

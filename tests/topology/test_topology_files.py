@@ -95,6 +95,7 @@ def test_the_command_takes_a_file(tmp_path, capsys):
         assert dopt(capsys, write(tmp_path / name, RINGS[name]), "--lambda", "1,2,3,4")[1:] == ring[1:]
 
 
+@pytest.mark.slow
 def test_a_list_that_is_longer_than_a_file_name(capsys):
     listed = dopt(capsys, "ring", "-n", 52, "--lambda", ",".join(["1000"] * 52))
     assert listed == dopt(capsys, "ring", "-n", 52, "--lambda", "uniform")

@@ -38,11 +38,13 @@ def rate(topology: Topology, n: int) -> float:
     return consensus_rate(topology.matrix(n))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "rates"), TABLE, ids=lambda v: repr(v) if isinstance(v, Topology) else "")
 def test_consensus_rates_of_the_table(topology: Topology, rates: tuple[float, ...]) -> None:
     assert [rate(topology, n) for n in (4, 8, 16, 32)] == pytest.approx(rates, abs=6e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 5, 8, 13])
 def test_star_closed_forms(n: int) -> None:
     """The centre's own weight stops the constant at 1/(n - 1); with negative weights allowed it does not."""
@@ -53,6 +55,7 @@ def test_star_closed_forms(n: int) -> None:
     assert Star(weights="fdla").row(n, 0)[0] == pytest.approx(1 - 2 * (n - 1) / (n + 1), abs=2e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "n"), [(Ring, 9), (Torus, 9), (Torus, 16), (Hypercube, 8), (Chain, 3), (Star, 6)])
 def test_edge_transitive_graphs_want_the_same_weight_everywhere(graph: type[UndirectedGraph], n: int) -> None:
     constant, best = graph(weights="laplacian").matrix(n), graph(weights="fastest").matrix(n)
@@ -66,6 +69,7 @@ def test_edge_transitive_graphs_want_the_same_weight_everywhere(graph: type[Undi
         assert -lambda_min(constant) == pytest.approx(expected, abs=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "n"), [(Grid(), 8), (Grid(), 12), (Tree(), 11), (ErdosRenyi(seed=2), 12), (SmallWorld(), 14)]
 )
@@ -87,6 +91,7 @@ def test_no_other_weights_are_better(graph: UndirectedGraph, n: int) -> None:
             assert consensus_rate(w + torch.diag(1 - w.sum(1))) > rates["fastest"] - 2e-6
 
 
+@pytest.mark.slow
 def test_a_bridge_gets_more_weight_than_the_rest() -> None:
     """Two triangles and a link between them: the bridge is the bottleneck."""
     barbell = FromAdjacency([[1, 2], [0, 2], [0, 1, 3], [2, 4, 5], [3, 5], [3, 4]], "fastest")
@@ -94,6 +99,7 @@ def test_a_bridge_gets_more_weight_than_the_rest() -> None:
     assert barbell.row(6, 2)[0] == pytest.approx(barbell.row(6, 3)[4], abs=1e-8)
 
 
+@pytest.mark.slow
 def test_links_that_do_not_help_are_left_out() -> None:
     found = ErdosRenyi(weights="fastest")
     links = sum(len(found.neighbors(16, i)) for i in range(16))
@@ -108,6 +114,7 @@ def test_the_complete_graph_stays_the_exact_mean(rule: str) -> None:
         assert torch.equal(Ring(weights=rule).matrix(n).round(decimals=14), Complete().matrix(n).round(decimals=14))
 
 
+@pytest.mark.slow
 def test_weights_are_rounded() -> None:
     """So that ranks whose linear algebra differs in the last bits find the same numbers."""
     weight = Tree(weights="fastest").row(7, 0)[1]

@@ -134,6 +134,7 @@ def figures(page: str) -> list[dict[str, Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_page_draws_the_numbers_of_the_files(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("bokeh")
     cli.main(["report", "logs/diloco", "logs/ddp", "--mbit", "16", "--ms", "500", "-o", "page.html"])
@@ -151,6 +152,7 @@ def test_the_page_draws_the_numbers_of_the_files(folder: Path, capsys: pytest.Ca
     assert "900 kB" in page
 
 
+@pytest.mark.slow
 def test_tensorboard(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     from lightning.pytorch.loggers import TensorBoardLogger
@@ -225,7 +227,7 @@ def test_comm_report_continues_the_time_of_a_checkpoint() -> None:
     assert 1000 <= callback.state_dict()["elapsed_s"] < 1060
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_comm_report_logs_every_rank_and_link(tmp_path: Path) -> None:
     """In a ring each rank sends its weights to two neighbors in every step, in one message."""
     steps, weights = 6, sum(p.numel() for p in Regressor().parameters())

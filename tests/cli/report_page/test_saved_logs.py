@@ -148,6 +148,7 @@ class Logged(Regressor):
         self.log("own_loss", float(self.global_step))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("logger", "fixed"), [(CSVLogger, None), (TensorBoardLogger, None), (TensorBoardLogger, 0)])
 @RESUMES
 def test_a_run_that_lightning_has_resumed(logger, fixed, tmp_path):

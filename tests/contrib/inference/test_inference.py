@@ -162,7 +162,7 @@ def answered(world, disturbed, options):
     return tokens.tolist(), made.strategy.world.ledger.bytes
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_drafted_tokens_are_those_of_the_large_model(ranks):
     expected = llama().generate(torch.tensor([[5, 6, 7]]), max_new_tokens=30, do_sample=False)[0, 3:].tolist()
     trips = {}

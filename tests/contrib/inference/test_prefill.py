@@ -76,7 +76,7 @@ def read(world, family, options, chunks):
 
 
 @SHARDS
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "options", "chunks"), [("llama", {}, 2), ("qwen2", WINDOW, 3), ("llama", {}, 20)])
 @torch.no_grad()
 def test_logits_and_the_continuation_are_those_of_the_plain_model(family, options, chunks, ranks):
@@ -91,6 +91,7 @@ def test_logits_and_the_continuation_are_those_of_the_plain_model(family, option
     assert order.startswith("S" * used + "WS" * 3 * used + "W" * used)
 
 
+@pytest.mark.slow
 def test_a_model_that_chunks_would_change_is_refused():
     scaled = language_model(max_position_embeddings=8, rope_parameters={"rope_type": "dynamic", "factor": 2.0})
     with pytest.raises(ValueError, match="change with the length beyond 8 tokens"):

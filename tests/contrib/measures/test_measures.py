@@ -148,6 +148,7 @@ def conflicts(rank, corrections):
     return report.findings.values["negative_cosines"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_conflicts_in_frozen_elements_do_not_count():
     for dense, masked in on_ranks(lambda rank: (conflicts(rank, []), conflicts(rank, [dopt.NeuronMask(0.5)]))):
@@ -155,6 +156,7 @@ def test_conflicts_in_frozen_elements_do_not_count():
         assert masked == [0.0] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_callbacks_on_two_ranks():
     def job(rank):
@@ -181,6 +183,7 @@ def test_callbacks_on_two_ranks():
     assert [each[:2] for each in second] == [(True, {})] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_the_fit_continues_after_a_checkpoint_and_counts_optimizer_steps(tmp_path):
     whole, resumed, options = Lojasiewicz(1), Lojasiewicz(1), {"accumulate_grad_batches": 2}

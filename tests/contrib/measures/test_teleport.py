@@ -45,7 +45,7 @@ def test_layers_without_the_symmetry_and_a_changed_loss_are_refused():
         Teleport("linear").move(net, lambda: net(x).square().sum())
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_two_ranks_train_as_from_the_moved_weights_and_a_resumed_run_does_not_move(tmp_path):
     def fit(strategy, module, callbacks=(), path=None):
         trainer(strategy, max_steps=4, callbacks=list(callbacks)).fit(module, regression(), ckpt_path=path)

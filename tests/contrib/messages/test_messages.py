@@ -140,6 +140,7 @@ def test_handshake_equals_the_papers_rule(when):
     }
 
 
+@pytest.mark.slow
 def test_a_graph_is_drawn_by_its_softmax_and_exported():
     graph, x = learned(), values()[:1]
     layer, others = Messages(choose=graph), 1 - torch.eye(AGENTS)
@@ -151,6 +152,7 @@ def test_a_graph_is_drawn_by_its_softmax_and_exported():
     assert torch.equal(layer.eval()(x).messages, Messages(choose=FixedGraph(graph.adjacency()))(x).messages)
 
 
+@pytest.mark.slow
 def test_the_graph_and_its_gate_learn_what_is_planted():
     """Each agent needs the message of the next one, but only if its own first feature is positive."""
     graph = LearnedGraph(4, 1, gate=3)
@@ -191,5 +193,6 @@ def test_the_contrastive_loss_equals_its_formula():
     torch.testing.assert_close(own[:, :, 1], torch.autograd.grad(expected, x)[0][:, :, 1])
 
 
+@pytest.mark.slow
 def test_the_package_is_reached_from_the_top():
     assert dopt.messages.Messages is Messages

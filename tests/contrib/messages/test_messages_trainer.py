@@ -18,7 +18,7 @@ from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
 from tests.support.full import FULL
 from tests.support.trainer_tools import Regressor, on_ranks, quiet, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Team(nn.Module):

@@ -87,6 +87,7 @@ def test_slow_workers_set_the_pace_of_all() -> None:
     assert pairs.seconds < told.seconds  # the slowest holds up its partner only
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "n"),
     [("streaming_diloco", 64), ("noloco", 1024), ("desloc", 64), ("co2", 64), ("eager_diloco", 64)],
@@ -100,6 +101,7 @@ def test_many_workers_on_the_command_line(name: str, n: int, capsys: pytest.Capt
     assert ("nothing is sent in 100 steps" if name == "desloc" else "times fewer bytes") in text  # its rounds have 256
 
 
+@pytest.mark.slow
 def test_a_learning_rate_for_methods_that_read_it(capsys: pytest.CaptureFixture[str]) -> None:
     def sent(*more: str) -> str:
         run(["simulate", "qsr", "--steps", "400", "--parameters", "1e6", *more])
@@ -110,6 +112,7 @@ def test_a_learning_rate_for_methods_that_read_it(capsys: pytest.CaptureFixture[
         run(["simulate", "diloco", "--spread", "9"])
 
 
+@pytest.mark.slow
 def test_links_may_be_unequal_on_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     given = "-n 64 --mbit 100 --parameters 10e6 --steps 100 --step-seconds 0.2 --link-spread 0.5"
     run(["simulate", "diloco", "--sync_every", "50", *given.split()])

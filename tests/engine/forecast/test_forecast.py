@@ -151,6 +151,7 @@ def test_a_slow_link_holds_up_all_in_a_sum_and_its_neighbors_in_gossip() -> None
         forecast(Plan([Sync()]), n, SHAPES, 5, links[:2], 0.01)
 
 
+@pytest.mark.slow
 def test_slow_ranks_equal_the_simulation() -> None:
     seconds = [0.01, 0.05, 0.02, 0.03]
     for plan in (plans.gossip(Ring()), plans.diloco(3), Plan([Sync(when=Every(3), topology=Star(), apply=Delay(2))])):
@@ -218,6 +219,7 @@ def test_memory_is_what_the_engine_holds() -> None:
     assert used(eager)["in flight"] == pytest.approx(4.0)  # two rounds, each with its message and own share
 
 
+@pytest.mark.slow
 def test_many_workers_are_quick() -> None:
     told = forecast(plans.gossip(Star()), 150, square_layers(10_000_000), 20, Link(20, 25))
     assert told.bytes[0] == 149 * told.bytes[1] == 149 * 20 * 40_000_000

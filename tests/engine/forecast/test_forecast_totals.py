@@ -43,7 +43,7 @@ def test_a_final_mean_exactly_where_replicas_differ(name, steps):
     assert forecast(plan, 4, {"x": (64,), "y": (64,)}, steps).mean_bytes == differ * all_reduce_bytes(4 * 128, 4)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_the_total_is_that_of_a_trainer():
     """Only messages of a few bytes are left out: a mean takes 368 kB."""
     runs = [("mean gradients", 4, 2), ("local_sgd", 8, 2), ("diloco", 5, 3), ("slow_link", 6, 3), ("lo_fi", 4, 2)]
@@ -66,6 +66,7 @@ def test_the_total_is_that_of_a_trainer():
         assert 0 <= total - told.total_bytes < 15_000, (name, steps, every)
 
 
+@pytest.mark.slow
 def test_the_planner_has_the_totals_of_forecasts():
     shapes = {f"layer{k}": (500, 500) for k in range(4)}
     for candidate in choose(2, shapes, 250, dopt.Link(20, 25), 0.1).candidates:

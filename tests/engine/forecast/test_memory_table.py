@@ -141,6 +141,7 @@ def test_copies_of_the_model_are_those_of_the_specified_method(name: str) -> Non
     assert copies(plan) == pytest.approx(expected, abs=0.01)
 
 
+@pytest.mark.slow
 def test_where_copies_differ_from_the_specified_method_it_is_for_a_reason() -> None:
     """CO2 needs no start of the round before, which its momentum knows (2 of 3). The eager update keeps its own message in
     flight (2 and 1 of 3). FedSpeed has a copy of the last agreement beside the anchor, the mean of all duals and, for the
@@ -157,6 +158,7 @@ def test_where_copies_differ_from_the_specified_method_it_is_for_a_reason() -> N
     assert copies(plans.savic(scope="local")) == 0
 
 
+@pytest.mark.slow
 def test_the_page_on_local_updates_says_the_same() -> None:
     page = (Path(__file__).parents[3] / "docs" / "methods" / "local_updates.md").read_text()
     table = page.split("| extra memory |")[1].split("\n\n")[0]

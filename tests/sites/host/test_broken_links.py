@@ -32,6 +32,7 @@ async def provide(invitation, content):
         await store.put("parts/down", content)
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.usefixtures("hasty")
 def test_a_transfer_passes_a_link_that_never_carries_it_whole(host, invitation, direction):
@@ -45,6 +46,7 @@ def test_a_transfer_passes_a_link_that_never_carries_it_whole(host, invitation, 
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.usefixtures("hasty")
 def test_a_later_call_sends_only_what_an_outage_has_left(host, invitation, direction):
@@ -63,6 +65,7 @@ def test_a_later_call_sends_only_what_an_outage_has_left(host, invitation, direc
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_an_interrupted_download_never_mixes_two_objects(host, invitation):
     async def use():
@@ -78,6 +81,7 @@ def test_an_interrupted_download_never_mixes_two_objects(host, invitation):
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_half_an_upload_is_no_object_and_starts_again_after_a_restart_of_the_host(host, invitation):
     async def use():
@@ -95,6 +99,7 @@ def test_half_an_upload_is_no_object_and_starts_again_after_a_restart_of_the_hos
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @real_time
 @both_ways
 @pytest.mark.usefixtures("hasty")
@@ -118,6 +123,7 @@ def test_a_slow_transfer_outlasts_every_timeout(host, invitation, monkeypatch, d
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.usefixtures("hasty")
 def test_a_connection_that_stalls_is_replaced_while_the_feed_lives(host, invitation, monkeypatch, direction):
@@ -139,6 +145,7 @@ def test_a_connection_that_stalls_is_replaced_while_the_feed_lives(host, invitat
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_silence_is_reported_and_the_store_recovers_with_what_it_has_missed(host, invitation):
     async def use():
@@ -164,6 +171,7 @@ def test_silence_is_reported_and_the_store_recovers_with_what_it_has_missed(host
     asyncio.run(use())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_a_machine_with_a_new_address_connects_again(host, invitation):
     async def use():

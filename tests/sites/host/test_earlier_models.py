@@ -24,7 +24,7 @@ from lightning_dopt_command.store.stores import RewoundError
 from tests.support.hosts import LOOPBACK, client
 from tests.support.trainer_tools import Regressor, regression, trainer
 
-pytestmark = [pytest.mark.trainer, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 STEPS = 240
 
 

@@ -17,7 +17,6 @@ from tests.support.hosted_commands import until
 from tests.support.trainer_tools import Regressor, regression, trainer
 
 
-@pytest.mark.trainer
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead", [-7200, 7200])
 def test_status_names_a_machine_with_a_stuck_step_and_a_wrong_clock(invitation, tmp_path, monkeypatch, ahead):

@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.host import index
 from tests.support.hosts import client
 
 
+@pytest.mark.slow
 def test_the_history_of_all_runs_is_bounded_and_the_latest_is_pushed(invitation, monkeypatch, patient):
     monkeypatch.setattr(index, "NEWEST", 3)
     keys = [f"rounds/{step}" for step in range(5)]
@@ -26,6 +29,7 @@ def test_the_history_of_all_runs_is_bounded_and_the_latest_is_pushed(invitation,
     assert index.is_pushed(series.prefix(2) + keys[0], 1)
 
 
+@pytest.mark.slow
 def test_a_stop_in_the_folder_reaches_the_machines_of_a_later_run(host, invitation, patient):
     async def use():
         async with client(invitation) as whole:

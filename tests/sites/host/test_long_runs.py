@@ -15,6 +15,7 @@ from lightning_dopt_command.store.stores import FolderStore
 from tests.support.hosts import LOOPBACK, Relay, client, retried, until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_old_records_leave_the_listing_but_can_be_read_and_not_created(host, invitation, patient, monkeypatch, number):
     monkeypatch.setattr(index, "NEWEST", 3)
@@ -45,6 +46,7 @@ def test_old_records_leave_the_listing_but_can_be_read_and_not_created(host, inv
     assert len(list((run / packs.FOLDER).iterdir())) == 3
 
 
+@pytest.mark.slow
 def test_silent_name_servers_hold_up_neither_the_link_nor_other_threads(invitation, hasty, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
     real = socket.getaddrinfo

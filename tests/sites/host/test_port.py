@@ -107,6 +107,7 @@ def assert_it_serves(host):
     assert ask(host, "GET", "/object", {"key": "still.here", "start": 0, "end": 100}) == (200, content)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False])
 def test_the_credential_is_checked_before_a_body_is_read(host, is_first):
     right = wire.authorization(host.invitation(LOOPBACK).secret)
@@ -163,6 +164,7 @@ def test_sizes_are_checked_before_a_body_is_read(host, path, query, length, stat
     assert files(host.folder) == before
 
 
+@pytest.mark.slow
 def test_a_request_deletes_a_limited_number_of_objects_and_a_client_any_number(host, invitation):
     keys = [f"a/{number}" for number in range(wire.DELETIONS + 1)]
     assert ask(host, "POST", "/delete", body="\n".join(keys).encode())[0] == 413
@@ -176,6 +178,7 @@ def test_a_request_deletes_a_limited_number_of_objects_and_a_client_any_number(h
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_unfinished_uploads_are_limited_and_expire(host, monkeypatch):
     def send(name, start, key="a"):
         return ask(host, "POST", "/put", {"key": key, "upload": name, "length": 100, "start": start}, b"x")
@@ -225,6 +228,7 @@ def test_connections_with_the_secret_are_limited_too(host, monkeypatch):
     wait_until(lambda: ask(host, "GET", "/list")[0] == 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["handshake", "head", "between requests", "body", "feed", "answer"])
 def test_an_idle_connection_is_ended(host, monkeypatch, stage):
     (host.folder / objects.OBJECTS / "large").write_bytes(bytes(32 << 20 if stage == "answer" else 0))
@@ -250,6 +254,7 @@ def test_an_idle_connection_is_ended(host, monkeypatch, stage):
     assert len(received) < 32 << 20
 
 
+@pytest.mark.slow
 def test_no_key_leaves_the_folder(host, invitation, tmp_path):
     (tmp_path / "neighbor").write_bytes(b"private")
     keys = ["../identity.pem", "../../neighbor", "a/../../identity.pem", str(tmp_path / "neighbor"), "..", ".", ".a"]
@@ -292,6 +297,7 @@ TEXTS = st.text(max_size=12)
 NUMBERS = st.integers(-1, 12) | st.sampled_from([wire.LARGEST + 1, 10**18 - 1, 10**30, "1e3", "\u0663", ""])
 
 
+@pytest.mark.slow
 @examples(100)
 @given(KEYS | st.text("a./\\\n\0", max_size=8) | TEXTS)
 def test_every_valid_key_is_a_plain_path_below_the_folder(key):
@@ -299,6 +305,7 @@ def test_every_valid_key_is_a_plain_path_below_the_folder(key):
         assert os.path.normpath(Path("/folder", key)) == f"/folder/{key}"
 
 
+@pytest.mark.slow
 def test_any_request_with_the_secret_gets_an_answer_and_keeps_index_and_disk_equal(host):
     before, root = outside_the_run(host), host.folder / objects.OBJECTS
     valid = st.sampled_from(["a", "a/b", "offers/a", "rounds/1"])
@@ -325,6 +332,7 @@ def test_any_request_with_the_secret_gets_an_answer_and_keeps_index_and_disk_equ
     assert_it_serves(host)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_secret", [False, True])
 def test_malformed_requests_leave_the_host_serving(host, has_secret):
     before = outside_the_run(host)
@@ -358,6 +366,7 @@ def test_a_stranger_never_reaches_the_parser_of_addresses(host, target):
     assert ask(host, "GET", target, Authorization=None)[0] == 401
 
 
+@pytest.mark.slow
 def test_a_new_identity_ends_the_old_invitation_and_keeps_the_run(host, invitation):
     async def read(invitation):
         async with client(invitation) as store:
@@ -379,6 +388,7 @@ def test_a_damaged_identity_is_refused_in_one_line(tmp_path):
         Host(tmp_path, 0, LOOPBACK).start()
 
 
+@pytest.mark.slow
 @examples(100)
 @given(st.sampled_from(["example.org", "10.0.0.1", "::1"]), st.integers(0, 130), st.integers(0, 3), TEXTS)
 def test_a_mistyped_invitation_is_refused_without_repeating_it(address, start, length, typed):

@@ -158,6 +158,7 @@ def test_memory_is_bounded_and_the_old_history_stays_readable(host, invitation, 
     assert (len(kept.index.entries), len(kept.index._cache), len(kept._log)) == (5, 2, 2)
 
 
+@pytest.mark.slow
 def test_each_client_gets_an_offer_once(host, invitation):
     async def use():
         async with (
@@ -177,6 +178,7 @@ def test_each_client_gets_an_offer_once(host, invitation):
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_visitors_are_the_named_clients_that_have_not_said_goodbye(host, invitation):
     async def use():
         async with Relay(host.port) as relay, client(invitation) as onlooker:
@@ -217,6 +219,7 @@ def test_a_goodbye_is_repeated_if_a_reset_has_swallowed_it(host, invitation):
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_a_machine_leaves_wherever_its_connection_is_reset(host, invitation):
     async def use(after):
         async with Relay(host.port) as relay:
@@ -331,6 +334,7 @@ def test_open_store_takes_the_invitation_from_the_environment_and_the_address_fr
     assert set(host.visitors()) == {"home"}
 
 
+@pytest.mark.slow
 def test_host_and_client_need_no_torch_and_print_nothing(tmp_path):
     program = f"""
 import asyncio, sys

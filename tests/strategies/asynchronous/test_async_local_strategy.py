@@ -37,6 +37,7 @@ def fit(strategy: Any, steps: int, **options: Any) -> torch.Tensor:
     return flat(module)
 
 
+@pytest.mark.slow
 def test_waiting_for_all_is_the_diloco_strategy() -> None:
     def job(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         hub = fit(AsyncLocalStrategy(WAIT, LocalSteps(4)), 12)
@@ -72,6 +73,7 @@ class Paced(Regressor):
             self.fast_steps.value = 10**6
 
 
+@pytest.mark.slow
 def test_training_ends_with_the_sum_of_all_steps_and_no_rank_waits_for_a_slow_one() -> None:
     fast_steps = multiprocessing.RawValue("i")
 
@@ -94,6 +96,7 @@ def test_training_ends_with_the_sum_of_all_steps_and_no_rank_waits_for_a_slow_on
     assert torch.equal(weights, other)
 
 
+@pytest.mark.slow
 def test_resume_equals_the_run_that_was_saved(tmp_path: Path) -> None:
     """Ranks come together for the checkpoint: the uninterrupted run pauses there, too."""
 
@@ -110,6 +113,7 @@ def test_resume_equals_the_run_that_was_saved(tmp_path: Path) -> None:
     assert on_ranks(job) == [True, True]
 
 
+@pytest.mark.slow
 def test_the_inner_state_can_be_forgotten() -> None:
     def job(rank: int) -> list[int]:
         seen: list[int] = []
@@ -134,6 +138,7 @@ def test_names_and_pickles() -> None:
     assert AsyncLocalStrategy(local_steps=7).local_steps == LocalSteps(7, dynamic=True)
 
 
+@pytest.mark.slow
 def test_on_one_rank_it_is_the_outer_optimizer_alone() -> None:
     def job(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         rule = HubRule(OnArrival(), outer=Nesterov(0.7, 0.9))
@@ -160,6 +165,7 @@ def test_refusals(options: dict[str, Any], message: str) -> None:
         trainer(AsyncLocalStrategy(**options), devices=4)
 
 
+@pytest.mark.slow
 def test_the_exchange_is_there_during_a_fit_only() -> None:
     def job(rank: int) -> tuple[bool, bool]:
         strategy = AsyncLocalStrategy(WAIT, LocalSteps(2))

@@ -164,6 +164,7 @@ def test_matchings_of_a_ring_leave_nobody_alone_and_depend_on_the_seed() -> None
 # ------------------------------------------------------------------ AD-PSGD
 
 
+@pytest.mark.slow
 def test_speed_bias_and_its_correction() -> None:
     biased = time_average(adpsgd(0.005), 400.0)
     repaired = time_average(adpsgd(0.005, correct_speed=True), 400.0)
@@ -271,6 +272,7 @@ def test_the_drift_is_exact_and_divisible() -> None:
     assert many.x.tolist() == pytest.approx(one.x.tolist())
 
 
+@pytest.mark.slow
 def test_acid_reaches_consensus_faster_on_rings() -> None:
     plain = torch.tensor([consensus(16, Averaging(), s, [40.0, 80.0, 160.0]) for s in range(3)]).mean(0)
     acid = torch.tensor([consensus(16, Acid.of(Ring(), 16), s, [40.0, 80.0, 160.0]) for s in range(3)]).mean(0)
@@ -282,6 +284,7 @@ def test_acid_reaches_consensus_faster_on_rings() -> None:
     assert 3e-3 < longer[0] < 5e-2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "near"),
     [(sgd(0.01), 0.1), (sgd(0.002, momentum=0.9), 0.1), (adam, 1.5)],
@@ -338,6 +341,7 @@ def test_mailbox_limit_is_the_product_of_the_pulls() -> None:
     assert float(late.stacked().mean()) == pytest.approx(1.5)  # all pull before any message of the round arrives
 
 
+@pytest.mark.slow
 def test_mailbox_hardly_has_a_speed_bias_and_scaling_by_speed_creates_one() -> None:
     p = p1()
 
@@ -364,6 +368,7 @@ LIMITS = {"mu": 0.07398, "smoothness": 2.5815}
 """Strong convexity and smoothness of the problem P2."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.0, [1.0] * 7 + [0.25]], ids=["equal", "one fast"])
 def test_dadao_converges_linearly_whatever_the_speeds(seconds: float | list[float]) -> None:
     """The errors are those of the authors' code; the sum of ``z`` stays zero."""

@@ -447,5 +447,6 @@ def test_a_rank_that_does_not_start_ends_the_wait(ranks: Ranks) -> None:
     assert "not all ranks joined within 0.3 s" in ranks(late, 2)[0]
 
 
+@pytest.mark.slow
 def test_the_rule_without_momentum_keeps_no_second_vector() -> None:
     assert Averaging().begin(torch.zeros(2)).xt is None

@@ -17,7 +17,7 @@ from lightning_dopt.topology import Complete, DirectedRing, Ring
 from tests.support.clock import until
 from tests.support.trainer_tools import Regressor, adam, fit, flat, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class Own(Callback):

@@ -296,6 +296,7 @@ def test_without_inner_momentum_the_reference_moves_by_all_pushes() -> None:
     torch.testing.assert_close(position(run), 1.0 - moved, rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_runs_repeat_exactly_and_in_pieces() -> None:
     def whole() -> Tensor:
         return position(simulate(delayed_nesterov(4), LocalSteps(7, dynamic=True), SPEEDS).run(120.0))
@@ -467,6 +468,7 @@ def test_corrected_weights_of_a_worker_sum_to_its_share_of_the_steps(when: objec
     assert totals == pytest.approx([share * v for share, v in zip([0.1, 0.2, 0.3, 0.4], last, strict=True)])
 
 
+@pytest.mark.slow
 def test_corrected_weights_remove_the_bias_towards_fast_workers() -> None:
     p = Quadratics.scalar([1.0, 2.0, 3.0], [0.0, 1.0, 2.0])
 

@@ -39,6 +39,7 @@ def same(row: Any, topology: Any = LAZY, **options: Any) -> BilevelPlan:
 # ---------------------------------------------------------------------- recursions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS)
 def test_every_row_equals_the_matrix_form(row: str) -> None:
     problem = Quadratic.drawn(6, h=1.0)
@@ -48,6 +49,7 @@ def test_every_row_equals_the_matrix_form(row: str) -> None:
     assert (x - x[0]).abs().max() > 1e-3  # workers differ
 
 
+@pytest.mark.slow
 def test_levels_may_mix_rows_and_graphs() -> None:
     problem = Quadratic.drawn(6, h=1.0)
     plan = sparkle(LAZY, upper=Level("gt", Exponential()), lower="ed", auxiliary=Level("extra", Lazy(Complete())))
@@ -56,6 +58,7 @@ def test_levels_may_mix_rows_and_graphs() -> None:
     assert (x - problem.reference({"y": "ed", "z": "extra", "x": "gt"}, w, 25)).abs().max() < 1e-12
 
 
+@pytest.mark.slow
 def test_dsoba_is_sparkle_without_corrections() -> None:
     problem = Quadratic.drawn(6, h=1.0)
     x = problem.simulate(dsoba(Ring(), theta=0.5)).run(25).stacked("upper", "x")
@@ -63,6 +66,7 @@ def test_dsoba_is_sparkle_without_corrections() -> None:
     assert (x - expected).abs().max() < 1e-12
 
 
+@pytest.mark.slow
 def test_the_auxiliary_variable_may_have_a_step_of_its_own() -> None:
     problem = Quadratic.drawn(4, h=1.0)
     x = problem.simulate(same("ed", auxiliary_lr=0.2)).run(25).stacked("upper", "x")
@@ -92,6 +96,7 @@ def soba_by_hand(problem: Quadratic, steps: int, theta: float, jacobi: bool = Fa
     return x[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 4])
 def test_the_complete_graph_is_soba_on_mean_directions(n: int) -> None:
     problem = Quadratic.drawn(n, h=1.0)
@@ -103,6 +108,7 @@ def test_the_complete_graph_is_soba_on_mean_directions(n: int) -> None:
     assert (first - expected).abs().max() < 1e-9
 
 
+@pytest.mark.slow
 def test_jacobi_uses_the_values_of_the_step_before() -> None:
     problem = Quadratic.drawn(3, h=1.0)
     expected = soba_by_hand(problem, 20, 0.4, jacobi=True)
@@ -113,6 +119,7 @@ def test_jacobi_uses_the_values_of_the_step_before() -> None:
     assert (expected - soba_by_hand(problem, 20, 0.4)).abs().max() > 1e-4
 
 
+@pytest.mark.slow
 def test_equal_workers_stay_equal_on_any_graph() -> None:
     problem = Quadratic.drawn(4, h=0.0)
     for row in ("dsgd", "extra", "gt"):
@@ -132,6 +139,7 @@ def test_corrections_are_exact_under_heterogeneity_and_dsoba_is_not(row: str) ->
     assert error > 0.1 if row == "dsgd" else error < 1e-7
 
 
+@pytest.mark.slow
 def test_the_bias_of_dsoba_is_proportional_to_the_steps() -> None:
     problem = Quadratic.drawn(4, h=0.5)
 
@@ -143,6 +151,7 @@ def test_the_bias_of_dsoba_is_proportional_to_the_steps() -> None:
     assert far / near == pytest.approx(1.88, abs=0.05)  # 2 as the steps go to zero
 
 
+@pytest.mark.slow
 def test_the_order_of_variants_on_a_ring_of_16() -> None:
     """Of the matrix form as well."""
     problem = Quadratic.drawn(16, h=1.0)
@@ -161,6 +170,7 @@ def test_the_order_of_variants_on_a_ring_of_16() -> None:
     assert found[0] < found[1] / 10 < found[3] / 1000 < found[4] / 10000
 
 
+@pytest.mark.slow
 def test_noise_falls_with_the_number_of_workers() -> None:
     """Many independent copies of one problem in one run, as columns, tell the mean of the floor."""
     copies, sigma = 300, 0.1
@@ -200,6 +210,7 @@ def test_noise_falls_with_the_number_of_workers() -> None:
         assert n * floor(n) == pytest.approx(one, rel=0.15)
 
 
+@pytest.mark.slow
 def test_a_double_loop_follows_the_hypergradient() -> None:
     problem = Quadratic.drawn(3, h=1.0)
     plan = double_loop(Complete(), lower_steps=150, auxiliary_steps=150)
@@ -248,6 +259,7 @@ class Ridge:
         return y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["second", "first"])
 def test_hypergradients_against_finite_differences(order: str) -> None:
     ridge, x = Ridge(), torch.tensor([-2.0, -1.0, -3.0], dtype=torch.float64, requires_grad=True)
@@ -359,6 +371,7 @@ def test_all_evaluations_of_a_step_draw_the_same_numbers_and_buffers_move_once()
 # ---------------------------------------------------------------------- schedules, codecs, bytes, state
 
 
+@pytest.mark.slow
 def test_bytes_are_those_of_the_formula() -> None:
     problem = Quadratic.drawn(4, h=1.0)
     for plan, floats in ((same("ed"), P + 2 * Q), (same("gt"), 2 * (P + 2 * Q)), (sparkle(LAZY, "gt"), 2 * P + 2 * Q)):
@@ -378,6 +391,7 @@ def test_no_gradients_are_left_for_checkpoints() -> None:
     assert all(p.grad is None for e in run.engines for level in e.levels.values() for p in level.parameters.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", ["ed", "gt"])
 def test_local_updates_stay_exact(row: str) -> None:
     problem = Quadratic.drawn(4, h=0.5)
@@ -386,12 +400,14 @@ def test_local_updates_stay_exact(row: str) -> None:
     assert run.bytes == [50 * 2 * 8 * (P + 2 * Q) * (2 if row == "gt" else 1)] * 4
 
 
+@pytest.mark.slow
 def test_local_updates_without_correction_are_not() -> None:
     problem = Quadratic.drawn(4, h=0.5)
     run = problem.simulate(dsoba(Ring(), theta=1.0, sync_every=4), 0.1, 0.15).run(150)
     assert problem.error(run) > 1e-2
 
 
+@pytest.mark.slow
 def test_compressed_messages_keep_the_solution() -> None:
     problem = Quadratic.drawn(4, h=0.5)
     codec = Difference(TopK(0.4), gamma=0.4)
@@ -404,6 +420,7 @@ def test_compressed_messages_keep_the_solution() -> None:
     assert upper.upper != sparkle().upper
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", ["ed", "extra", "gt", "non_atc_gt"])
 def test_saved_state_continues_exactly(row: str) -> None:
     problem = Quadratic.drawn(3, h=1.0)

@@ -34,7 +34,7 @@ from lightning_dopt.strategies.bilevel import runtime as bilevel
 from tests.support.bilevel_problems import Quadratic
 from tests.support.trainer_tools import Trace, flat, on_ranks, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 PROBLEM = Quadratic.drawn(3, h=1.0)
 

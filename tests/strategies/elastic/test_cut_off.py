@@ -20,7 +20,7 @@ from tests.support.trainer_tools import Regressor, regression, trainer
 _NEW_HOST_NAME = 0x4000000
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("named", [True, False], ids=["host", "no host"])
 def test_workers_start_where_no_other_machine_knows_their_names(tmp_path, named):
     pytest.importorskip("torchft")

@@ -366,6 +366,7 @@ while not seen.with_name("5").exists() or seen.with_name("5").read_text().count(
 """
 
 
+@pytest.mark.slow
 def test_workers_that_end_in_disorder_are_started_again(tmp_path: Path) -> None:
     said: list[str] = []
     workers = Workers([sys.executable, "-c", CHILD, str(tmp_path)], [4, 5], 6, "http://x:1", None, 5)
@@ -376,6 +377,7 @@ def test_workers_that_end_in_disorder_are_started_again(tmp_path: Path) -> None:
     assert [line.partition(",")[0] for line in said] == ["worker 5 ended by SIGKILL", "worker 5 ended with status 7"]
 
 
+@pytest.mark.slow
 def test_workers_are_given_up_after_a_while() -> None:
     said: list[str] = []
     workers = Workers([sys.executable, "-c", "raise SystemExit(3)"], [0], 1, "http://x:1", None, 1)
@@ -444,6 +446,7 @@ def test_which_commands_a_spare_worker_can_run(command: list[str], suits: bool) 
     assert can_run(command) is suits
 
 
+@pytest.mark.slow
 def test_a_spare_worker_takes_the_place_of_one_that_died(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It runs the script as Python would, knows who it is, and has its imports behind it."""
     monkeypatch.setattr("lightning_dopt.strategies.elastic.runtime.workers.SPARE_AFTER", 0.0)

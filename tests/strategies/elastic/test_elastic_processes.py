@@ -26,7 +26,7 @@ from tests.support.forked import Forked
 from tests.support.schedule_free import Validates
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, quiet, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 pytest.importorskip("torchft")
 CONTEXT = multiprocessing.get_context("fork")
 ROOT = Path(__file__).parents[3]

@@ -138,6 +138,7 @@ class Pictures(nn.Module):
         return self.head(self.layers(self.stem(x)).mean((2, 3)))
 
 
+@pytest.mark.slow
 def test_images_and_layers_that_write_into_their_input() -> None:
     torch.manual_seed(0)
     model, x = Pictures(), torch.randn(8, 1, 16, 16)
@@ -220,6 +221,7 @@ def test_direct_feedback() -> None:
     assert torch.equal(found[-1], gradients(model)[-1])
 
 
+@pytest.mark.slow
 def test_true_gradients_align_with_the_feedback() -> None:
     model, x = mlp(4, 32), torch.randn(256, 32)
     target = (x @ torch.randn(32, 3)).argmax(1)

@@ -317,6 +317,7 @@ def island(rank: int) -> Any:
     return losses, shared, output, str(error.value)
 
 
+@pytest.mark.slow
 def test_a_pipeline_on_some_of_the_processes() -> None:
     answers = on_ranks(island, 3)
     simulated = SimulatedPipeline(cut(net(), 2), one_f_one_b(2, 3), loss)
@@ -328,6 +329,7 @@ def test_a_pipeline_on_some_of_the_processes() -> None:
     assert "from rank 2 (" in answers[0][3], "ranks are those among all processes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_host", [False, True])
 def test_two_processes_equal_one(by_host: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a codec the unsplit model's training, with one that of the simulation in every bit; who is late is named.

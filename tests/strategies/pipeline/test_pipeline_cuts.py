@@ -101,6 +101,7 @@ def without_statistics(model: nn.Module) -> nn.Module:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 3, 4])
 def test_vision_transformers_are_traced(stages: int) -> None:
     timm = pytest.importorskip("timm")
@@ -110,6 +111,7 @@ def test_vision_transformers_are_traced(stages: int) -> None:
     assert [s.names[0] for s in cut(model, at=["blocks.1", "norm"])] == ["patch_embed", "blocks.1", "norm"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 3, 4])
 def test_convolutional_networks_are_traced(stages: int) -> None:
     timm = pytest.importorskip("timm")
@@ -118,6 +120,7 @@ def test_convolutional_networks_are_traced(stages: int) -> None:
     equal_to_the_model(model, images(), lambda m: cut(m, stages), programs(stages))
 
 
+@pytest.mark.slow
 def test_skip_connections_cross_cuts() -> None:
     """Two cuts in one block: its input goes past the stage in the middle; and batch norm has the batches' statistics."""
     timm = pytest.importorskip("timm")
@@ -168,6 +171,7 @@ def test_modes_of_traced_modules_stay_alive() -> None:
     assert not stages[0](x).equal(stages[0](x))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tie", [True, False])
 @pytest.mark.parametrize("how", ["trace", "blocks"])
 @pytest.mark.parametrize("stages", [2, 3, 4])
@@ -200,6 +204,7 @@ def test_what_traces_must_know() -> None:
 # ---------------------------------------------------------------------- Hugging Face
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("tie", [True, False])
 def test_llama_of_hugging_face(attention: str, tie: bool) -> None:
@@ -281,6 +286,7 @@ def slow() -> nn.Sequential:
     )
 
 
+@pytest.mark.slow
 def test_balanced_by_measured_time() -> None:
     """What takes long stands alone; nothing is changed by measuring."""
     model = slow()
@@ -309,6 +315,7 @@ def times(rank: int) -> list[float]:
     return measured_times(model, list(model.named_children()), torch.randn(8, 64), repeats=1)
 
 
+@pytest.mark.slow
 def test_all_ranks_cut_alike() -> None:
     """The times of rank 0 count: those measured differ in their last bits at least."""
     first, second = on_ranks(times, 2)

@@ -32,6 +32,7 @@ def assert_exact_at_every_cut(model) -> None:
         torch.testing.assert_close(torch.autograd.grad(found.square().mean(), embeddings), gradient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_stages_give_the_logits_of_the_model_beyond_its_window(kind: str) -> None:
     model = decoder(kind)
@@ -40,6 +41,7 @@ def test_stages_give_the_logits_of_the_model_beyond_its_window(kind: str) -> Non
     assert_exact_at_every_cut(model)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:the stages of")
 def test_a_registered_family_may_scale_its_embeddings_and_logits() -> None:
     model = decoder("granite", embedding_multiplier=3.0, logits_scaling=2.0)

@@ -55,7 +55,7 @@ def test_two_ranks_on_one_gpu() -> None:
 
 
 @two_gpus
-@pytest.mark.trainer
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [None, Clapping("FU", 1.0, Int4(block=8))])
 def test_a_trainer_with_two_gpus(link: Link | None, tmp_path: Any) -> None:
     """Without a link as in one process; with one a run goes on from its checkpoint as if it had not ended."""

@@ -75,6 +75,7 @@ def train(p: SimulatedPipeline, probability: float = 0.5, steps: int = 20, lr: f
 # ---------------------------------------------------------------------- the properties of the algorithm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "link", [Clapping("FC", 0.5, Identity()), Clapping("FU", 0.5, Identity()), AQSGD(Identity()), Direct(Identity())]
 )
@@ -83,11 +84,13 @@ def test_the_identity_equals_no_link(link: Link) -> None:
     assert linked == pytest.approx(plain, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TOP, Int4(), RandK(0.2)])
 def test_fu_with_fresh_samples_only_is_uncompressed(codec: Compressor) -> None:
     assert train(pipeline(net(), Clapping("FU", 1.0, codec)), 1.0) == train(pipeline(net(), None), 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["FC", "FU"])
 @pytest.mark.parametrize("codec", [TOP, Int4(stochastic=True), RandK(0.2)])
 def test_both_ends_remember_the_same(variant: Any, codec: Compressor) -> None:
@@ -138,6 +141,7 @@ def test_unbiased_codecs_are_scaled_to_contractions() -> None:
     assert errors[-1] < 0.2 * float(x.norm())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("probability", [0.2, 0.5])
 def test_traffic(probability: float) -> None:
     """FC sends the codec's bytes after the first step, FU the dense ones for new batches, too."""
@@ -151,6 +155,7 @@ def test_traffic(probability: float) -> None:
         assert sent["activations"].bytes == sent["gradients"].bytes == 2 * (count * dense + (30 - count) * packed)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_data_unlike_that_of_aqsgd() -> None:
     def held(link: Link, steps: int) -> int:
         p = pipeline(net(), link, Direct(Int8()))
@@ -217,6 +222,7 @@ class Boundary(torch.autograd.Function):
         return new.clone()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [Clapping("FC", 0.3, TOP), Clapping("FU", 0.3, TOP), Direct(Int4())], ids=str)
 def test_pipeline_equals_boundaries_inside_the_model(link: Link) -> None:
     model = net()
@@ -239,6 +245,7 @@ def test_pipeline_equals_boundaries_inside_the_model(link: Link) -> None:
     assert train(pipeline(model, link, microbatches=1), 0.3, 25) == expected
 
 
+@pytest.mark.slow
 def test_resumed_run_is_the_same_run() -> None:
     link = Clapping("FC", 0.4, Int4(stochastic=True))
     steps = lazily(0.4, 12)
@@ -267,6 +274,7 @@ def test_codecs_for_matrices() -> None:
 # ---------------------------------------------------------------------- lazy sampling
 
 
+@pytest.mark.slow
 def test_clock_has_the_rate_and_geometric_lengths() -> None:
     for p in (0.1, 0.5):
         fresh = [LazyClock(p, 5).fresh(t) for t in range(20000)]
@@ -339,6 +347,7 @@ def test_bad_arguments_in_one_line(make: Callable[[], object], message: str) -> 
 # ---------------------------------------------------------------------- randomness inside stages
 
 
+@pytest.mark.slow
 def test_masks_are_alike_in_every_schedule_and_while_a_batch_is_repeated() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(
@@ -362,6 +371,7 @@ def test_masks_are_alike_in_every_schedule_and_while_a_batch_is_repeated() -> No
 # ---------------------------------------------------------------------- an experiment
 
 
+@pytest.mark.slow
 def test_what_the_links_do_to_training() -> None:
     """Teacher and student on four ranks, a tenth of each row sent, equal seeds: none < FU < FC < direct.
 

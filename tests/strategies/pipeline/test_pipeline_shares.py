@@ -182,7 +182,7 @@ def fit(module, strategy, devices=2):
     return flat(module), float(made.callback_metrics["loss"]), len(module.values)
 
 
-@pytest.mark.trainer
+@pytest.mark.slow
 def test_a_trainer_takes_the_steps_of_one_process():
     cases = [
         (Tagger, tokens, {}),

@@ -38,7 +38,7 @@ from tests.support.broken import Processes, Troubled, crash, die, terminate
 from tests.support.pipeline_fits import OPTIONS, Classifier, data, plain, staged, whole
 from tests.support.trainer_tools import on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 SAVER = inspect.signature(ModelCheckpoint).parameters  # older Lightning saves nothing on exceptions
 
 

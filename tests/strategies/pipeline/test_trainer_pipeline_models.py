@@ -15,7 +15,7 @@ from lightning_dopt import PipelineStrategy
 from tests.support.trainer_tools import on_ranks, quiet
 from tests.support.versions import SPLIT_MODELS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 DECODERS = ("llama", "gpt2")
 
 

@@ -158,6 +158,7 @@ def _run(
     return trace.stacked(), flat(module)
 
 
+@pytest.mark.slow
 def test_equals_the_printed_line() -> None:
     """Bit for bit: weights, statistics of BatchNorm, and the gradients that hooks see."""
     cases = [
@@ -182,6 +183,7 @@ def test_equals_the_printed_line() -> None:
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_a_slow_first_step_is_corrected(tmp_path: Path) -> None:
     """As with ``torch.compile``. The run changes from DDP or from shorter rounds, and its checkpoints hold the new method."""
 
@@ -208,6 +210,7 @@ def test_a_slow_first_step_is_corrected(tmp_path: Path) -> None:
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_the_learning_rate_finder_does_not_choose_for_the_run(tmp_path: Path) -> None:
     def job(rank: int) -> None:
         planned, module = PlannedStrategy(step_seconds=0.01, link=SLOW), Regressor()
@@ -220,6 +223,7 @@ def test_the_learning_rate_finder_does_not_choose_for_the_run(tmp_path: Path) ->
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_reads_validations_checkpoints_and_options_from_the_trainer(tmp_path: Path) -> None:
     def job(rank: int) -> None:
         planned = PlannedStrategy(steps=10_000, link=SLOW, step_seconds=0.01, pretrained=True)
@@ -233,6 +237,7 @@ def test_reads_validations_checkpoints_and_options_from_the_trainer(tmp_path: Pa
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_repeats_its_closure_gets_mean_gradients_each_time() -> None:
     class Twice(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
@@ -248,6 +253,7 @@ def test_an_optimizer_that_repeats_its_closure_gets_mean_gradients_each_time() -
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_nodes_of_several_ranks_train_as_sites() -> None:
     def job(rank: int) -> tuple[Any, Tensor]:
         os.environ.update(NODE_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
@@ -269,6 +275,7 @@ def test_trained_weights_are_told_from_new_ones() -> None:
     assert facts.is_pretrained(net)
 
 
+@pytest.mark.slow
 def test_tune_measures_a_configuration_and_leaves_only_its_choice(tmp_path: Path) -> None:
     """No checkpoint, and no hook of the end, which might export the weights of a few steps."""
     model = {"class_path": f"{__name__}.Exports"}
@@ -302,6 +309,7 @@ class Exports(Regressor):
     on_train_end = on_train_epoch_end
 
 
+@pytest.mark.slow
 def test_a_resumed_run_measures_nothing(tmp_path: Path) -> None:
     def job(rank: int) -> None:
         save = ModelCheckpoint(tmp_path, "saved", every_n_train_steps=7, save_top_k=-1)
@@ -317,6 +325,7 @@ def test_a_resumed_run_measures_nothing(tmp_path: Path) -> None:
     on_ranks(job)
 
 
+@pytest.mark.slow
 def test_refusals() -> None:
     """Before the first step, in one line."""
 
@@ -346,6 +355,7 @@ def test_one_rank_needs_no_plan() -> None:
 # ---------------------------------------------------------------------- watch
 
 
+@pytest.mark.slow
 def test_the_watch_reports_a_slower_link_once() -> None:
     """It sees step times and waiting only, and finds the speed of the link from them."""
     model = square_layers(1_030_000, 144)
@@ -362,12 +372,14 @@ def test_the_watch_reports_a_slower_link_once() -> None:
     assert text.endswith(" would reach the same loss 1.9 times as fast"), text[-40:]
 
 
+@pytest.mark.slow
 def test_the_watch_is_silent_where_nothing_is_better() -> None:
     planned = choose(4, square_layers(1_030_000, 144), 6000, Link(20, 25), 0.13)
     watch = PlanWatch(planned.run, planned.best.method, planned.best.options)
     assert not any(watch.add(0.3, 0.0) for _ in range(10))  # slower steps hide more
 
 
+@pytest.mark.slow
 def test_slow_ranks_are_named() -> None:
     local = next(
         c for c in choose(4, square_layers(1_030_000, 144), 6000, SLOW, 0.1).candidates if c.method == "diloco"

@@ -25,6 +25,7 @@ SMALL = square_layers(1_030_000, 144)
 LARGE = square_layers(125_000_000, 2048)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("n", "model", "link", "step_seconds", "steps", "method", "options"),
     [
@@ -52,6 +53,7 @@ def test_known_cases(
     assert (best.loss is None) is False
 
 
+@pytest.mark.slow
 def test_a_faster_link_is_never_worse() -> None:
     """Preferences for DDP, for fewer bytes and against one bit cost at most 12 %."""
     links = [Link(mbit, 5) for mbit in (0.2, 1, 5, 20, 100, 1000, 10_000)]
@@ -61,6 +63,7 @@ def test_a_faster_link_is_never_worse() -> None:
     assert min(times) >= 6000 * 0.13
 
 
+@pytest.mark.slow
 def test_costs_are_those_of_the_forecast() -> None:
     """Of all candidates, in the long run: the difference of two forecasts. These know neither encoding nor the backward pass."""
     link = Link(20, 25)
@@ -78,6 +81,7 @@ def by_name(choice: Choice) -> dict[str, Candidate]:
     return {candidate.name: candidate for candidate in choice.candidates}
 
 
+@pytest.mark.slow
 def test_the_backward_pass_hides_all_buckets_but_the_last() -> None:
     model = {f"layer{k}": (2500, 2500) for k in range(10)}  # ten buckets
 
@@ -89,6 +93,7 @@ def test_the_backward_pass_hides_all_buckets_but_the_last() -> None:
     assert waiting(1000) == pytest.approx(2.0 - 0.9 * 0.5)
 
 
+@pytest.mark.slow
 def test_slow_encoding_keeps_ddp() -> None:
     def best(copy_speed: float) -> str:
         return choose(2, LARGE, 1000, Link(10_000), 0.3, max_loss=0.0, copy_speed=copy_speed).best.method
@@ -96,6 +101,7 @@ def test_slow_encoding_keeps_ddp() -> None:
     assert (best(5e11), best(7e9)) == ("compressed_ddp", "ddp")
 
 
+@pytest.mark.slow
 def test_a_short_fine_tune_takes_local_steps() -> None:
     choice = choose(2, square_layers(20_000_000), 200, Link(10, 50), 0.5, pretrained=True)
     assert {"slow_link", "diloco", "lo_fi", "powersgd"} <= {candidate.method for candidate in choice.candidates}
@@ -104,6 +110,7 @@ def test_a_short_fine_tune_takes_local_steps() -> None:
     assert "learning rate" not in report(choice)
 
 
+@pytest.mark.slow
 def test_one_machine_is_a_row_and_is_advised_where_a_second_does_not_pay() -> None:
     paying, too_slow = (choose(2, LARGE, 2000, Link(mbit, 25), 0.3) for mbit in (1000, 2))
     for choice in (paying, too_slow):
@@ -114,6 +121,7 @@ def test_one_machine_is_a_row_and_is_advised_where_a_second_does_not_pay() -> No
     assert "one machine" not in report(choose(2, LARGE, 2000, Link(1000), 0.3, within=2))
 
 
+@pytest.mark.slow
 def test_many_tensors_are_stacked_without_changing_the_advice() -> None:
     many = square_layers(40_000_000, 256)
     run = Workload(2, many, 1000, Link(20, 25), 0.5)
@@ -151,6 +159,7 @@ def test_adapters_are_too_narrow_for_low_rank() -> None:
     assert "narrow" in choose(2, adapters, 200, Link(20), 0.5, pretrained=True).dropped["powersgd"]
 
 
+@pytest.mark.slow
 def test_nodes_become_sites() -> None:
     """Two sites cost what two ranks do, and lose as little."""
     link = Link(1000, 20)
@@ -171,6 +180,7 @@ def test_ranges_take_every_uncertain_number_at_its_end() -> None:
         assert high >= steps * (1 + each.loss.high) ** (1 / evidence.EXPONENT.low) + each.mean_seconds
 
 
+@pytest.mark.slow
 def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts() -> None:
     link = Link(20, 25)
     for each in choose(2, SMALL, 60, link, 0.13, pretrained=True, validate_every=18).candidates:
@@ -182,6 +192,7 @@ def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts() -> 
     assert run.evaluations(multiple_of=15) == len({30, 60, 75, 90})
 
 
+@pytest.mark.slow
 def test_memory() -> None:
     """Weights, gradients and Adam's moments take 2 GB."""
 
@@ -221,6 +232,7 @@ def test_measured_losses_are_in_the_range(
     assert loss.low <= loss.likely <= loss.high
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:LightningCLI.s args parameter")
 def test_the_printed_lines_make_the_chosen_plan(tmp_path: Path) -> None:
     chosen = choose(4, SMALL, 6000, Link(20, 25), 0.13)
@@ -244,6 +256,7 @@ def test_the_printed_lines_make_the_chosen_plan(tmp_path: Path) -> None:
         assert plain.trainer.strategy.plan == candidate.plan
 
 
+@pytest.mark.slow
 def test_the_command_prints_the_choice(capsys: pytest.CaptureFixture[str]) -> None:
     given = "--parameters 1.03M --mbit 20 --ms 25 --step-seconds 0.13 --steps 6000"
     run(["tune", "-n", "4", *given.split()])

@@ -14,7 +14,7 @@ from recipes.llm import ByteGPT
 from tests.contracts.subjects import OneReplica
 from tests.support.trainer_tools import flat, quiet, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 class InPairs(DiLoCoStrategy):

@@ -15,7 +15,7 @@ from tests.contracts.table import flat
 from tests.support.trainer_tools import Regressor, adam, quiet, regression, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = [pytest.mark.trainer, SHARDS]
+pytestmark = [pytest.mark.slow, SHARDS]
 STEPS, BATCHES = 2, 3
 
 

@@ -171,6 +171,7 @@ def test_random_shift_by_hand() -> None:
     torch.testing.assert_close(decoded, torch.tensor([1.0, 1, 0, 0, 2]) * (codes + shift[[0, 0, 1, 1, 2]]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_random_shift_errs_by_a_twelfth_of_a_step_squared_whatever_the_value(bits: int) -> None:
     step = 1.0 / (2.0 ** (bits - 1) - 1.5)
@@ -181,6 +182,7 @@ def test_random_shift_errs_by_a_twelfth_of_a_step_squared_whatever_the_value(bit
     torch.testing.assert_close(draws.square().mean(0) / step**2, torch.full_like(x, 1 / 12), rtol=0.1, atol=0)
 
 
+@pytest.mark.slow
 def test_random_shift_attains_its_constant() -> None:
     x = torch.zeros(64)
     x[3] = -2.0
@@ -197,6 +199,7 @@ def test_random_shift_refuses() -> None:
 # ---------------------------------------------------------------------- collectives
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3])
 @pytest.mark.parametrize("codecs", [ShardCodecs(), ShardCodecs(Identity(), Identity())], ids=["none", "identity"])
 def test_without_compression_nothing_changes(codecs: ShardCodecs, n: int) -> None:
@@ -212,6 +215,7 @@ def test_without_compression_nothing_changes(codecs: ShardCodecs, n: int) -> Non
             assert torch.equal(a, b) if n == 2 else torch.allclose(a, b, rtol=1e-6, atol=1e-8)  # sums of three in order
 
 
+@pytest.mark.slow
 def test_weights_and_gradients_are_the_decoded_messages() -> None:
     """Written out for two ranks: the first unit's matrix and bias, whose shares are rows 0-4 and 5-9."""
     codecs = ShardCodecs(RandomShift(block=16), Int4(block=8, stochastic=True), seed=7)
@@ -268,6 +272,7 @@ def test_weights_and_gradients_are_the_decoded_messages() -> None:
             assert torch.equal(got["grad"][1].view(2, 5)[owner], exact / 2)
 
 
+@pytest.mark.slow
 def test_bytes_on_the_wire_are_those_of_the_packed_messages() -> None:
     codecs = ShardCodecs(Int8(block=16), Int4(block=16))
     a, b, c = WIDTHS
@@ -296,6 +301,7 @@ def test_bytes_on_the_wire_are_those_of_the_packed_messages() -> None:
         assert ledger["gradients"]["bytes"] == sum(exchanged) // 2
 
 
+@pytest.mark.slow
 def test_several_backwards_of_a_step_draw_anew_and_steps_repeat() -> None:
     """Gradients of micro-batches need independent rounding; a resumed step must draw what it drew."""
 
@@ -317,6 +323,7 @@ def test_several_backwards_of_a_step_draw_anew_and_steps_repeat() -> None:
     assert not torch.equal(later, now)
 
 
+@pytest.mark.slow
 def test_two_levels_on_four_ranks() -> None:
     """Gradients in two hops, a secondary copy in each node, and replicas of the shares."""
 
@@ -374,6 +381,7 @@ def test_two_levels_on_four_ranks() -> None:
         assert out["refused"].startswith("ShardCodecs(hops=2): needs parameters sharded over all ranks")
 
 
+@pytest.mark.slow
 def test_frozen_and_unused_parameters() -> None:
     def job(rank: int) -> list[Any]:
         net = sharded_net()
@@ -393,6 +401,7 @@ def test_frozen_and_unused_parameters() -> None:
         assert other == [False, False, True, True, False, False]
 
 
+@pytest.mark.slow
 def test_rounding_to_nearest_stalls_where_a_random_shift_does_not() -> None:
     """Minimise ``|w - target|^2`` on two ranks. The pinned first column fixes the step of the grid.
 
@@ -460,6 +469,7 @@ def test_refused_for_the_number_of_ranks() -> None:
             two.check(size)
 
 
+@pytest.mark.slow
 def test_refused_modules_and_factors() -> None:
     def job(rank: int) -> list[str]:
         from torch.distributed.fsdp import fully_shard

@@ -18,7 +18,7 @@ from lightning_dopt.strategies.sharded.wrapping import units
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = [pytest.mark.trainer, SHARDS]
+pytestmark = [pytest.mark.slow, SHARDS]
 DDP = "ddp_find_unused_parameters_true"
 
 

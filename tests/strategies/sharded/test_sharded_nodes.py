@@ -25,7 +25,7 @@ from lightning_dopt.strategies.sharded.runtime import ShardEngine
 from tests.support.trainer_tools import Regressor, adam, mlp, on_ranks, regression, shares, trainer
 
 pytestmark = [
-    pytest.mark.trainer,
+    pytest.mark.slow,
     pytest.mark.skipif(
         not hasattr(getattr(fsdp, "FSDPModule", None), "set_custom_all_gather"),
         reason="fully_shard takes collectives of others since torch 2.9",

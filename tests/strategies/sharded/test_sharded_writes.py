@@ -13,7 +13,7 @@ from tests.contracts.table import whole
 from tests.support.trainer_tools import Regressor, quiet, regression, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 WRITES = {
     "row": lambda w: setitem(w, 6, 5.0),

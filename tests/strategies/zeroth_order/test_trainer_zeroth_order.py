@@ -17,7 +17,7 @@ from lightning_dopt import ZerothOrderStrategy
 from lightning_dopt.strategies.zeroth_order.runtime import UpdateLog
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, on_ranks, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 
 
 def noisy_net() -> nn.Module:

@@ -44,6 +44,7 @@ def test_largest_error_of_a_byte() -> None:
     assert float(ratio.mean()) == pytest.approx(1.0006, abs=3e-4)
 
 
+@pytest.mark.slow
 def test_signs_are_those_of_splitmix64() -> None:
     """The same integers in plain Python."""
     mask, found = (1 << 64) - 1, []
@@ -131,6 +132,7 @@ def test_progress_is_that_of_the_closed_form(ranks: int, samples: int) -> None:
     assert total / steps == pytest.approx((d - 1) / (n + d - 1), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"shared": True, "samples": 2}, {"density": 0.5, "samples": 2}], ids=str)
 def test_ranks_stay_equal_and_the_log_leads_to_the_same_weights(options: dict[str, Any]) -> None:
     simulated = bowls(3, 300_000, **options)
@@ -168,6 +170,7 @@ def test_ranks_together_equal_one_process_with_their_directions() -> None:
         torch.testing.assert_close(simulated[1][0].x.detach().double(), x, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"samples": 3}, {"samples": 2, "shared": True, "density": 0.5}], ids=str)
 def test_parallel_passes_equal_half_as_many_ranks_bit_for_bit(options: dict[str, Any]) -> None:
     serial, parallel = bowls(2, **options), bowls(4, parallel_passes=True, **options)

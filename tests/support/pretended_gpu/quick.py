@@ -5,9 +5,7 @@ from __future__ import annotations
 import importlib
 
 from tests.support import startup
-from tests.support.full import FULL
 
-if not FULL:
-    startup.skip_idle_work()
+startup.skip_idle_work()
 for name in ("torch._dynamo", *startup.LAZY[1:]):
     importlib.import_module(name)

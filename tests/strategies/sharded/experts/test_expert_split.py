@@ -23,7 +23,7 @@ from tests.support.full import FULL
 from tests.support.trainer_tools import Regressor, quiet, regression, trainer
 from tests.support.versions import SHARDS
 
-pytestmark = [pytest.mark.trainer, SHARDS]
+pytestmark = [pytest.mark.slow, SHARDS]
 
 
 def split(**options):

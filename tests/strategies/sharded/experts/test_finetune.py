@@ -15,7 +15,7 @@ from tests.support.tiny_lm import finetune, logits, save_chats, tokenizer
 from tests.support.trainer_tools import on_ranks
 from tests.support.versions import SHARDS
 
-pytestmark = [pytest.mark.trainer, SHARDS, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, SHARDS, pytest.mark.filterwarnings("ignore")]
 
 
 def test_the_command_trains_as_ddp_and_exports_an_ordinary_model(tmp_path):

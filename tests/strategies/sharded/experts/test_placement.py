@@ -21,6 +21,7 @@ def planted(layers=4, experts=8, ranks=4, tokens=2000):
     return Routes(names.gather(1, chosen)[..., None], experts)
 
 
+@pytest.mark.slow
 def test_a_planted_placement_is_found():
     routes = planted()
     placement = routes.place(4)
@@ -29,6 +30,7 @@ def test_a_planted_placement_is_found():
     assert all(layer.bincount().tolist() == [2] * 4 for layer in placement)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_load", [1.25, 2.0])
 def test_it_is_the_best_placement_within_the_bound_on_load(max_load):
     """Experts 0 and 1 are busy, and follow each other."""
@@ -47,6 +49,7 @@ def test_it_is_the_best_placement_within_the_bound_on_load(max_load):
         assert routes.load(routes.place(4, 1.1)) == routes.load(routes.in_order(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["mixtral", "qwen2_moe"])
 @torch.no_grad()
 def test_a_reordered_model_computes_the_same_with_the_placement_in_order(family):

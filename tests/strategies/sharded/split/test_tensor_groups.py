@@ -16,7 +16,7 @@ from recipes.llm import ByteGPT
 from tests.contracts.table import flat
 from tests.strategies.sharded.split.models import LENGTH, MODELS, Task, fitted, llama, texts
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 for library in ("greenlet", "transformers", "timm", "peft"):
     pytest.importorskip(library)
 

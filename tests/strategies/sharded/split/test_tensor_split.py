@@ -16,7 +16,7 @@ from tests.contracts.table import flat
 from tests.strategies.sharded.split.models import LENGTH, MODELS, Task, fitted, llama, lora, texts
 from tests.support.trainer_tools import Regressor, regression, trainer
 
-pytestmark = pytest.mark.trainer
+pytestmark = pytest.mark.slow
 for library in ("greenlet", "transformers", "timm", "peft"):
     pytest.importorskip(library)
 
