@@ -352,6 +352,10 @@ class FlatGradients:
                 p.grad = self._gradients[k]
 
 
+STATISTICS = ("running_mean", "running_var")
+"""The ends of the names of buffers that are running statistics, even if only a hook moves them."""
+
+
 def has_mean(buffer: Tensor) -> bool:
     """Return whether a buffer can be averaged. Integers and one-byte floats, which are codes, cannot."""
     return (buffer.is_floating_point() or buffer.is_complex()) and buffer.itemsize > 1 and buffer.numel() > 0

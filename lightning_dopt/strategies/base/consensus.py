@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
+from itertools import compress
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +16,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_is_costly
-from lightning_dopt.flat.slots import Lane, real, shaped
+from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base.anchor_model import has_anchors
 from lightning_dopt.strategies.base.start import COSTLY
@@ -112,6 +113,7 @@ class ConsensusModel:
         self._swap: WeightSwap | None = None
         self._shown_hashes: list[int] = []
         self._shown_addresses: list[int] = []
+        self._shown_buffers: dict[str, int] = {}
 
         # After training:
         self._final_swap: LeftWeights | WeightSwap | None = None
@@ -136,6 +138,14 @@ class ConsensusModel:
 
     def _present_addresses(self) -> list[int]:
         return [p.data_ptr() for p in self.engine.parameters.values()]
+
+    def _buffer_hashes(self) -> dict[str, int]:
+        buffers = self.engine.buffers.buffers
+        return dict(zip(buffers, digests(buffers.values()), strict=True))
+
+    def _assigned_buffers(self) -> list[str]:
+        """Return the names of the buffers that the user's code has changed in the consensus model."""
+        return [name for name, now in self._buffer_hashes().items() if now != self._shown_buffers[name]]
 
     @property
     def shown(self) -> bool:
@@ -301,6 +311,7 @@ class ConsensusModel:
         # Hashes and addresses show later whether callbacks have written to the consensus model.
         self._shown_hashes = self._present_hashes()
         self._shown_addresses = self._present_addresses()
+        self._shown_buffers = self._buffer_hashes()
 
     def renew(self) -> None:
         """Average the weights over all ranks again, if callbacks have replaced the consensus model. Collective."""
@@ -336,8 +347,28 @@ class ConsensusModel:
             self.known.forget()
             yield from engine.consensus(take=overwrite)
 
+    def share_assigned(self) -> None:
+        """Give all ranks what the user's code has assigned to buffers on the first one, as DDP does. Collective."""
+        buffers = self.engine.buffers.buffers
+        names = [name for name in buffers if not name.endswith(STATISTICS)]
+        if self._swap is not None and names and self.engine.world.size > 1:
+            self.engine.run(self._take_from_first({name: buffers[name] for name in names}))
+
+    def _take_from_first(self, buffers: dict[str, Tensor]) -> Comm[None]:
+        world = self.engine.world
+        is_first = world.rank == min(world.present)
+        assigned = self._assigned_buffers() if is_first else []
+        flags = torch.tensor([name in assigned for name in buffers], dtype=torch.uint8).to(self._device)
+        flags = yield world.all_reduce_max(flags, "consensus")
+        for buffer in compress(buffers.values(), flags.tolist()):
+            # The sum with zeros is exact.
+            values = buffer.to(torch.promote_types(buffer.dtype, torch.float32), copy=True).contiguous()
+            if not is_first:
+                values.zero_()
+            buffer.copy_((yield world.all_reduce(values, "consensus", overhead=True)))
+
     def hide(self) -> bool:
-        """Swap the replica's own weights back in, if the module holds the consensus model.
+        """Swap the replica's own weights back in, if the module holds the consensus model. Assigned buffers stay.
 
         Returns:
             Whether the user's code has replaced the consensus model; then its weights stay.
@@ -351,6 +382,9 @@ class ConsensusModel:
         if written:
             self.known.forget()
         else:
+            if assigned := self._assigned_buffers():
+                self._swap.keep_buffers(assigned)
+                self.known.forget()
             self._swap.toggle()
         self._swap = None
         return written

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from torch import Tensor
 from typing_extensions import override
@@ -56,6 +56,12 @@ class WeightSwap(_Swap):
         """Exchange the module's weights with those held here."""
         with self.engine.flat.gathered():
             self._toggle()
+
+    def keep_buffers(self, names: Collection[str]) -> None:
+        """Let these buffers of the module keep their present values through the next swap."""
+        for (name, buffer), away in zip(self.engine.buffers.buffers.items(), self.buffers, strict=False):
+            if name in names:
+                away.copy_(buffer)
 
     @property
     def lanes(self) -> list[tuple[Tensor, Tensor]]:

@@ -39,6 +39,10 @@ class AnchorModel(ConsensusModel):
         """Do nothing: between rounds, members do not communicate."""
 
     @override
+    def share_assigned(self) -> None:
+        """Do nothing, for the same reason."""
+
+    @override
     def show(self, read_only: bool = False) -> None:
         assert isinstance(self.engine, ElasticEngine)
         super().show(read_only)

@@ -65,6 +65,7 @@ class Evaluation:
         """Swap the replica's own weights back in, unless a callback has written others."""
         if not self._consensus.shown:
             return
+        self._consensus.share_assigned()
         was_written = self._consensus.hide()
         if was_written:
             self._driver.writes.write()
