@@ -72,6 +72,13 @@ class Reading:
     """The steps that this process has taken itself."""
     idle: float = 0.0
     """Seconds since it has last taken a step, or waited for a round."""
+    coverage: float | None = None
+    same_batches: int | None = None
+    leaked: float | None = None
+    last_learning_rate: float | None = None
+    unequal_tensors: int | None = None
+    findings: str = ""
+    """The figures of the self-check, and the kinds of its warnings; see :class:`~.overview.facts.SelfCheck`."""
 
     def is_overdue(self, now: float) -> bool:
         """Return whether a further reading should have come by now."""

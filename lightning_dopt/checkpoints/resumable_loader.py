@@ -217,6 +217,11 @@ def draw(generator: torch.Generator | None = None) -> int:
     return int(torch.empty((), dtype=torch.int64).random_(generator=generator).item())
 
 
+def unwrapped(loader: Any) -> Any:
+    """Return the loader within a `SeededLoader`, or any other as it is."""
+    return loader._loader if issubclass(type(loader), SeededLoader) else loader
+
+
 def is_stateful(loader: object) -> bool:
     """Whether ``loader`` saves its position itself (``state_dict`` and ``load_state_dict``), as torchdata's does."""
     return callable(getattr(loader, "state_dict", None)) and callable(getattr(loader, "load_state_dict", None))

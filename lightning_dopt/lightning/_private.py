@@ -20,6 +20,13 @@ from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus
 
 
+def wrapped_sampler(sampler: Any) -> Any:
+    """Return the script's sampler within Lightning's ``DistributedSamplerWrapper``; ``None`` for any other object."""
+    if type(sampler).__name__ != "DistributedSamplerWrapper":
+        return None
+    return getattr(sampler.dataset, "_sampler", None)
+
+
 def set_backend(strategy: Any, backend: str) -> None:
     """Set ``process_group_backend`` of a ``DDPStrategy`` of Lightning or Fabric, before it connects the ranks."""
     strategy._process_group_backend = backend

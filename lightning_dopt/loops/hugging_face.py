@@ -21,6 +21,7 @@ import torch
 from torch import nn
 
 from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn, sized_len
@@ -31,6 +32,7 @@ from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.startup import is_relayed
 from lightning_dopt.loops.trainer_epochs import TrainerEpochs
 from lightning_dopt.loops.trainer_folders import FILE
+from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base import checks, outer_momentum, start
 from lightning_dopt.strategies.sites import hosted
@@ -45,6 +47,7 @@ _ONLY_METRICS = {
 _MODULE_FUNCTIONS = ("nested_gather", "rotate_checkpoints")
 _COUNTERS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which on the Trainer averages the loss."""
+BEST_OF_RUN = "best-of-run"
 _TESTED = "transformers 5.23 and TRL 1.20"
 
 
@@ -65,6 +68,10 @@ class AttachedTrainer:
 
     run: Any = None
     """The :class:`Run` of the present or the last ``train``."""
+    _evaluations: SharedEvaluations | None = None
+    _evaluates = False
+    _lacks_best = False
+    """Whether the run's best model is none of this machine's checkpoints."""
 
     def __init__(self, trainer: Any, plan: Plan | str = "slow_link", **options: Any) -> None:
         source = sys.modules.get("transformers.trainer")
@@ -82,7 +89,8 @@ class AttachedTrainer:
             "_maybe_log_save_evaluate": self._between_steps,
             "log": self._log,
             "store_flos": self._store_flos,
-            "evaluate": partial(self._on_mean, "trainer.evaluate()"),
+            "evaluate": self._evaluate,
+            "evaluation_loop": self._evaluation_loop,
             "predict": partial(self._on_mean, "trainer.predict()"),
             "_save": self._save_model,
             "_save_checkpoint": self._save_checkpoint,
@@ -150,7 +158,7 @@ class AttachedTrainer:
         if is_relayed(self.plan, self._options.get("url")):
             raise RefusalError(
                 "attach_trainer: this plan needs fixed ranks, among which transformers cannot divide its data under "
-                '`dopt host` and `dopt join`; use "slow_link", Lightning\'s Trainer or attach'
+                '`dopt host` and `dopt join`; use "slow_link" without --lockstep, Lightning\'s Trainer or attach'
             )
         run = self.run = self._stack.enter_context(Run(trainer.model, trainer.optimizer, self.plan, **self._options))
         named = run.model.named_parameters(remove_duplicate=False)
@@ -175,13 +183,15 @@ class AttachedTrainer:
         if run.at_site and run.rounds.has_calendar and sized_len(loader):
             run.rounds.loaders.shares_epochs = True
             run.order_loader(loader)
-            run.loop.epochs = TrainerEpochs(trainer, run.loop, run.rounds.loaders)
+            run.loop.epochs = TrainerEpochs(trainer, run.loop, run.rounds)
             run.begin(trainer.args.max_steps if trainer.args.max_steps > 0 else math.inf, periods)
         else:
             run.begin(trainer.state.max_steps, periods)
             if run.at_site:
                 run.order_loader(loader)
-        if run.at_site and trainer.args.eval_strategy != "no":
+        evaluates = run.at_site and trainer.args.eval_strategy != "no"
+        self._evaluations = run.share_evaluations() if evaluates else None
+        if evaluates and self._evaluations is None:
             rank_zero_info(
                 "attach_trainer: evaluation metrics cover this machine only, and so do its best checkpoint and a plateau scheduler"
             )
@@ -331,6 +341,24 @@ class AttachedTrainer:
         self.trainer.state.total_flos += self.trainer.current_flos * self.trainer.args.world_size
         self.trainer.current_flos = 0
 
+    def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Evaluate the mean model. With several data sets, the Trainer calls this again for each."""
+        is_outermost = not self._evaluates
+        with patched(self, _evaluates=True):
+            metrics = self._on_mean("trainer.evaluate()", evaluate, *args, **options)
+        if is_outermost and self._training and self._evaluations is not None:
+            self._evaluations.end()
+        return metrics
+
+    def _evaluation_loop(self, evaluation_loop: Callable[..., Any], dataloader: Any, *args: Any, **options: Any) -> Any:
+        output = evaluation_loop(dataloader, *args, **options)
+        if not (self._evaluates and self._training) or self._evaluations is None:
+            return output
+        prefix = options.get("metric_key_prefix", "eval")
+        return output._replace(
+            metrics=self._evaluations.merged(dataloader, output.metrics, output.num_samples or 1, prefix)
+        )
+
     def _on_mean(self, call: str, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         if not self._training:
             return method(*args, **options)
@@ -404,17 +432,49 @@ class AttachedTrainer:
     def _load_best(self, load: Callable[[], None]) -> None:
         run = self.run
         file = Path(self.trainer.state.best_model_checkpoint, FILE)
-        # Finishing leaves the mean model in the module, so it must come before the best one is loaded.
-        run.finish()
-        with _kept_types(self.trainer.model):
+
+        def load_own() -> None:
+            with _kept_types(self.trainer.model):
+                load()
+            if run.weights.others and file.exists():  # the Trainer knows only the weights of its model
+                run.weights.load_others(run.checkpoint_io.load_checkpoint(file))
+
+        self._finish_with(load_own)
+
+    def _finish_with(self, load: Callable[[], None]) -> None:
+        """Finishing leaves the mean model in the module, so it must come before the best one is loaded."""
+        run = self.run
+        if not run.at_site or run.rounds.self_check is None:
+            run.finish()
             load()
-        if run.weights.others and file.exists():  # the Trainer knows only the weights of its model
-            run.weights.load_others(run.checkpoint_io.load_checkpoint(file))
+            return
+        loaded: list[int] = []
+
+        def load_and_note() -> None:
+            load()
+            loaded.extend(self._hashes())
+
+        run.finish_with(load_and_note)
+        # A machine that came late or was away may have missed the best checkpoint.
+        self._lacks_best = loaded != self._hashes()
+
+    def _hashes(self) -> list[int]:
+        return digests(parameter for parameter in self.trainer.model.parameters() if parameter.requires_grad)
 
     def _end(self, on_train_end: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        self.run.finish()
-        if self.trainer.args.load_best_model_at_end:  # a disk may lack that checkpoint
-            start.share_start(self.run.weights.module)
+        trainer = self.trainer
+        if not trainer.args.load_best_model_at_end:
+            self.run.finish()
+            return on_train_end(*args, **options)
+        if not self.run.finished:
+            self._finish_with(lambda: None)
+        start.share_start(self.run.weights.module)  # a disk may lack that checkpoint
+        if self._lacks_best:
+            self._lacks_best = False
+            trainer.state.best_model_checkpoint = os.path.join(trainer.args.output_dir, BEST_OF_RUN)
+            rank_zero_info(f"attach_trainer: another machine had the run's best model; it is now in {BEST_OF_RUN}")
+            if trainer.args.should_save:
+                trainer._save(trainer.state.best_model_checkpoint)
         return on_train_end(*args, **options)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -15,6 +14,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.facts import facts_of
 from lightning_dopt.strategies.sites.constants import EXPORT
+from lightning_dopt.strategies.sites.schedules import out_of_order
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
 
 
@@ -129,9 +129,7 @@ def advance(scheduler: Any, step: int) -> None:
     missing = step - _position(scheduler)
     if missing <= 0:
         return
-    with warnings.catch_warnings():
-        # torch warns if a scheduler steps before its optimizer, as it does on a machine that joins late.
-        warnings.simplefilter("ignore")
+    with out_of_order([scheduler]):
         for _ in range(missing):
             scheduler.step()
 

@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 from typing_extensions import override
 
-from lightning_dopt.lightning import rank_zero_warn, update_dataloader
-from lightning_dopt.strategies.sites.datasets import is_split_between_machines
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.lightning import rank_zero_warn, sized_len
+from lightning_dopt.strategies.sites.datasets import is_indexed
+from lightning_dopt.strategies.sites.identity import is_split_between_machines
+from lightning_dopt.strategies.sites.loaders import SiteLoaders, TrainingData
+from lightning_dopt.strategies.sites.samplers import twin_of, with_batch_sampler, with_sampler
 
 
 class MachineSampler(DistributedSampler[int]):
@@ -51,31 +53,46 @@ class MachineSampler(DistributedSampler[int]):
             return None
         if loaders is not self._loaders:
             self._loaders = loaders
-            self._adapted = _adapted(self._given, loaders)
+            self._adapted = _adapted(self._given, loaders, TrainingData(None))
         return loaders, loaders.run
 
 
 def for_fabric(loader: Any, loaders: Callable[[], SiteLoaders | None]) -> Any:
     """Return a loader with this machine's order, if it shuffles. Any other may be for predictions, which need their order."""
-    sampler = getattr(_owner_of_sampler(loader), "sampler", None)
+    sampler: Any = innermost_sampler(loader)
     if type(sampler) is not DistributedSampler or not sampler.shuffle or is_split_between_machines(sampler):
         return loader
-    return update_dataloader(loader, MachineSampler(sampler, loaders))
+    own = MachineSampler(sampler, loaders)
+    if loader.batch_sampler is None or loader.batch_size is not None:
+        return with_sampler(loader, own)
+    return with_batch_sampler(loader, twin_of(loader.batch_sampler, sampler=own))
 
 
 def for_transformers(loader: Any, loaders: SiteLoaders) -> None:
     """Replace the sampler of the Trainer's training loader. It has all samples, and accelerate divides its batches among ranks."""
-    owner = _owner_of_sampler(loader)
+    base = getattr(loader, "base_dataloader", loader)
+    owner = _owner_of_sampler(base)
     sampler: Any = getattr(owner, "sampler", None)
     shuffles = hasattr(sampler, "initial_seed")  # accelerate's SeedableRandomSampler
-    if shuffles and (sampler.replacement or len(sampler) != len(sampler.data_source)):
+    is_plain = is_indexed(base) and (type(owner) is BatchSampler or not loaders.divides_any_order)
+    data = TrainingData(None)
+    loaders.data = [data]
+    if is_plain and shuffles and (sampler.replacement or len(sampler) != len(sampler.data_source)):
         # It draws samples instead of ordering them, so it needs only the machine's seed.
-        sampler.initial_seed = _adapted(_of_one_rank(sampler), loaders).seed
-    elif shuffles or (type(sampler) is SequentialSampler and loaders.folder is not None):
-        owner.sampler = _adapted(_of_one_rank(sampler), loaders)
+        data.name = loaders.names.of_dataset(base)
+        data.is_divisible = True
+        sampler.initial_seed = _adapted(_of_one_rank(sampler), loaders, TrainingData(None)).seed
+    elif is_plain and (shuffles or (type(sampler) is SequentialSampler and loaders.folder is not None)):
+        data.name = loaders.names.of_dataset(base)
+        owner.sampler = _adapted(_of_one_rank(sampler), loaders, data)
+        data.keys_per_batch = getattr(owner, "batch_size", None) or 1
+    elif is_indexed(base) and owner is not base and sized_len(owner) is not None:
+        data.name = loaders.names.of_sampler(base, owner, is_batch_sampler=True)
+        if loaders.shares_epochs and loaders.divides_any_order:
+            vars(_holder_of(owner, base))["batch_sampler"] = loaders.shared_order(owner, data)
     else:
-        loaders.is_divisible = False
-    if loaders.number and not loaders.is_divisible:
+        data.name = loaders.names.of_loader(base)
+    if loaders.number and not data.is_divisible:
         rank_zero_warn(
             "attach_trainer cannot shuffle this training data: machines with the same data and seed read the same batches; "
             "give each its own part, or its own seed"
@@ -88,9 +105,21 @@ def _of_one_rank(sampler: Any) -> DistributedSampler[int]:
     return DistributedSampler(sampler.data_source, num_replicas=1, rank=0, shuffle=seed is not None, seed=seed or 0)
 
 
-def _adapted(sampler: DistributedSampler[int], loaders: SiteLoaders) -> DistributedSampler[int]:
-    adapted: DistributedSampler[int] = loaders.adapt(DataLoader(sampler.dataset, sampler=sampler)).sampler
+def _adapted(sampler: Any, loaders: SiteLoaders, data: TrainingData) -> DistributedSampler[int]:
+    adapted: DistributedSampler[int] = loaders.order_for(sampler, len(sampler.dataset), 1, data)
     return adapted
+
+
+def _holder_of(batch_sampler: Any, loader: Any) -> Any:
+    """Return the loader or the wrapper of accelerate that takes its batches from a batch sampler."""
+    while loader.batch_sampler is not batch_sampler:
+        loader = loader.batch_sampler
+    return loader
+
+
+def innermost_sampler(loader: Any) -> Any:
+    """Return the sampler from which the batches of a loader are made, if there is one."""
+    return getattr(_owner_of_sampler(loader), "sampler", None)
 
 
 def _owner_of_sampler(loader: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Warn if machines train on the same batches, in a loop with loaders that the package does not get to see.
+"""Name the data of a loop with loaders that the package is not given, and warn if machines train on the same batches.
 
 Machines compare two kinds of hashes through the store. The first indices of a loader are equal even if each machine augments its
 samples differently. The inputs of the model cover streams, and loops without a loader.
@@ -6,7 +6,6 @@ samples differently. The inputs of the model cover streams, and loops without a 
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -18,7 +17,9 @@ from lightning_dopt._utils.patch import patch
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.loops.order import MachineSampler
-from lightning_dopt.strategies.sites.datasets import identity_of
+from lightning_dopt.strategies.sites.datasets import is_indexed, keyed_hash
+from lightning_dopt.strategies.sites.identity import DataNames, reads_everything
+from lightning_dopt.strategies.sites.loaders import TrainingData
 from lightning_dopt.strategies.sites.rounds import SiteRounds
 from lightning_dopt_command.store.client import DamagedError
 from lightning_dopt_command.store.log import SITE, number_of
@@ -45,7 +46,11 @@ class SameBatches:
         self._inputs: list[int] = []
         """The hashes of the model's inputs in this step."""
         self._last_read: tuple[Any, list[Any]] | None = None
-        """The sampler that has made the last batch, and its first indices."""
+        """The batch sampler that has made the last batch, and its first indices."""
+        self._loaders: dict[int, Any] = {}
+        """The loaders that have begun a pass, by the ``id`` of their batch sampler."""
+        self._dataset: str | None = None
+        """The name of the data set that the loop trains on."""
         self._watches_samplers = self._compares
         self._patches = ExitStack()
         if self._compares:
@@ -53,16 +58,22 @@ class SameBatches:
 
     def _watch_samplers(self) -> None:
         batches_of = BatchSampler.__iter__
+        begin_pass = DataLoader.__iter__
 
         def watched(batch_sampler: BatchSampler) -> Iterator[list[int]]:
             first: list[int] = []
             for batch in batches_of(batch_sampler):
                 if self._watches_samplers:
                     first += batch[: INDICES - len(first)]
-                    self._last_read = batch_sampler.sampler, first
+                    self._last_read = batch_sampler, first
                 yield batch
 
+        def watched_pass(loader: DataLoader[Any]) -> Any:
+            self._loaders[id(loader.batch_sampler)] = loader
+            return begin_pass(loader)
+
         self._patches.callback(patch(BatchSampler, __iter__=watched))
+        self._patches.callback(patch(DataLoader, __iter__=watched_pass))
 
     def before_forward(self, inputs: Any) -> None:
         """Note the arguments of a forward pass that trains."""
@@ -88,16 +99,28 @@ class SameBatches:
         self._steps += 1
         if not self._watches_samplers:
             return
-        sampler, indices = self._last_read or (None, [])
+        batch_sampler, indices = self._last_read or (None, [])
+        sampler = getattr(batch_sampler, "sampler", None)
+        if self._steps == 1 and id(batch_sampler) in self._loaders:
+            self._name_data(self._loaders[id(batch_sampler)], sampler)
         if len(indices) < INDICES and self._steps < INDICES:
             return
         self._stop_watching()
         # The indices of a stream are None.
         if indices and indices[0] is not None and not isinstance(sampler, MachineSampler):
-            self._publish("order", _order_of(sampler, indices))
+            self._publish("order", (self._dataset, _order_of(sampler, indices)))
+
+    def _name_data(self, loader: Any, sampler: Any) -> None:
+        """Name the data of the loader that the first step has trained on, for this machine's weight in the rounds."""
+        names = DataNames(self._rounds.key)
+        # A new shuffle in each epoch gives any part of a DistributedSampler all samples in time.
+        shuffles = isinstance(sampler, MachineSampler) or (type(sampler) is DistributedSampler and sampler.shuffle)
+        self._dataset = names.of_dataset(loader) if is_indexed(loader) else None
+        is_whole = is_indexed(loader) and (shuffles or reads_everything(sampler))
+        self._rounds.loaders.data = [TrainingData(self._dataset if is_whole else names.of_loader(loader))]
 
     def _publish(self, label: str, description: Any) -> None:
-        own = hashlib.sha256(repr(description).encode()).digest()
+        own = keyed_hash(self._rounds.key, description).encode()
 
         async def start() -> None:
             self._rounds.site.pace.tasks.spawn(self._compare(f"{FOLDER}/{label}", own))
@@ -116,14 +139,17 @@ class SameBatches:
             with suppress(DamagedError):
                 if await client.read(f"{folder}/{other}") == own and self._compares:
                     self._compares = False
-                    client.warn(
-                        f"trains on the same batches as machine number {number_of(other)}, so it adds nothing; shuffle with a "
-                        "different seed on each machine, as in DistributedSampler(data, seed=1000 * run.site_number)"
+                    line = (
+                        f"machine {member.options.name} trains on the same batches as machine number {number_of(other)}, so it "
+                        "adds nothing; shuffle with a different seed on each machine, as in "
+                        "DistributedSampler(data, seed=1000 * run.site_number)"
                     )
+                    self._rounds.find("batches", line)
 
     def _stop_watching(self) -> None:
         self._watches_samplers = False
         self._last_read = None
+        self._loaders.clear()
         self._patches.close()
 
     def close(self) -> None:
@@ -133,12 +159,7 @@ class SameBatches:
 
 
 def _order_of(sampler: Any, indices: list[Any]) -> Any:
-    """Describe the data of a sampler and its order. Equal indices are harmless if machines have different data."""
-    dataset: Any = getattr(sampler, "dataset", getattr(sampler, "data_source", None))
-    data = None
-    if hasattr(dataset, "__getitem__"):
-        data = identity_of([DataLoader(dataset)])
-    # With different numbers of devices, the first ranks have different parts of the same order.
+    """Describe the order of a sampler. With different numbers of devices, the first ranks have different parts of it."""
     if type(sampler) is DistributedSampler and sampler.shuffle:
-        return data, sampler.rank, sampler.seed
-    return data, indices
+        return sampler.rank, sampler.seed
+    return indices

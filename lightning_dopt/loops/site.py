@@ -25,6 +25,7 @@ from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.same_batches import SameBatches
 from lightning_dopt.loops.saving import State
 from lightning_dopt.loops.startup import between_machines, is_address
+from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure
 from lightning_dopt.sites.layout import check_plan
@@ -39,7 +40,7 @@ from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
 
-_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "store_options")
+_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "weight", "store_options")
 
 
 class SiteRun(Run):
@@ -77,7 +78,7 @@ class SiteRun(Run):
             )
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = SiteOptions(
-            **{"name": hosted.site_name(), **site_options},
+            **{"name": hosted.site_name(), "weight": hosted.weight(), **site_options},
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
             folder=hosted.folder(),
@@ -170,12 +171,18 @@ class SiteRun(Run):
         """
         self._same_batches.close()
         loaders = self.rounds.loaders
-        entry = self.rounds.entry
-        (run_format,) = self.rounds.leader.tell(entry.format if entry is not None else 0)
-        if run_format < 3:  # its machines continue to shuffle independently
+        if self.rounds.format < 3:  # its machines continue to shuffle independently
             loaders = SiteLoaders(loaders.number, None)
             loaders.begin_at(self.rounds.loaders.began)
         order.for_transformers(loader, loaders)
+
+    def share_evaluations(self) -> SharedEvaluations | None:
+        """Begin to share the metrics of transformers, if the run does that. Collective, after :meth:`begin`."""
+        if self.rounds.self_check is None or self._options.closer is not None:
+            return None
+        evaluations = SharedEvaluations(self.rounds)
+        self._hooks.callback(evaluations.close)
+        return evaluations
 
     @override
     def load_state_dict(self, state: State) -> None:
@@ -290,12 +297,20 @@ class SiteRun(Run):
     @override
     def finish(self) -> None:
         """Contribute the last steps, and leave the run's model on all ranks."""
-        if not self.finished:
-            self.complete()
-            with self._stopping():
-                self.rounds.finish()
+        self.finish_with(None)
+
+    def finish_with(self, load: Callable[[], None] | None) -> None:
+        """Finish, and then let each machine ``load`` other weights, such as its best. All end with those of one machine."""
+        if self.finished:
+            return
+        self.complete()
+        with self._stopping():
+            self.rounds.finish()
             fits.finished()
-            self._disconnect()
+            if load is not None:
+                load()
+            self.rounds.after_last_hooks(all_have_written=load is not None)
+        self._disconnect()
 
     @override
     def _fail(self, error: BaseException) -> None:

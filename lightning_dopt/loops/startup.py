@@ -50,6 +50,8 @@ def is_relayed(plan: Any, url: Any) -> bool:
     """Return whether the ranks span the machines of ``dopt host`` and ``dopt join``, because the plan needs fixed ranks."""
     if url is not None or plan is None or is_address(plan) or not client.has_launcher():
         return False
+    if hosted.is_lockstep():
+        return True
     plan = as_part("attach", "plan", plan, Plan, plans.published())
     try:
         check_plan(between_machines(plan))

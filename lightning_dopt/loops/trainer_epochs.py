@@ -10,7 +10,7 @@ from typing import Any
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.loops.loop import UserLoop
 from lightning_dopt.strategies.sites import schedules
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.sites.rounds import SiteRounds
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
 
 
@@ -20,15 +20,16 @@ class TrainerEpochs:
     Args:
         trainer: A Trainer with a loader that has a length, at the start of training.
         loop: Its loop.
-        loaders: The order of this machine's data.
+        rounds: The rounds of this machine.
     """
 
     calendar: Calendar
 
-    def __init__(self, trainer: Any, loop: UserLoop, loaders: SiteLoaders) -> None:
+    def __init__(self, trainer: Any, loop: UserLoop, rounds: SiteRounds) -> None:
         self._trainer = trainer
         self._loop = loop
-        self._loaders = loaders
+        self._rounds = rounds
+        self._loaders = loaders = rounds.loaders
         args = trainer.args
         loader = trainer.callback_handler.train_dataloader
         self._pass_steps = math.ceil(len(loader) / args.gradient_accumulation_steps)
@@ -37,7 +38,7 @@ class TrainerEpochs:
             limits = LoopReport(f"max_steps={args.max_steps}", max_steps=args.max_steps)
         self._script = replace(
             limits,
-            data=loaders.identity([loader]),
+            data=loaders.name_in_epochs,
             rate=1 / self._pass_steps,
             least_epochs=trainer.state.epoch or 0.0,
             schedule=str(trainer.state.max_steps),  # the Trainer builds its schedule for that length
@@ -45,6 +46,10 @@ class TrainerEpochs:
         )
         self._steps = 0
         self._epoch = 0
+        self._steps_before_epoch = 0
+        self._readers: set[int] | None = None
+        """The machines that divide the present epoch; ``None`` if this start has missed its beginning."""
+        loaders.epoch = lambda: self._epoch
         self._is_last_step = False
         self._scheduler_state: schedules.SchedulerState | None = None
 
@@ -53,6 +58,8 @@ class TrainerEpochs:
         report = replace(self._script, step=self._loop.step, passes=self._steps / self._pass_steps, ends=ON_REQUEST)
         if self._is_last_step:
             return replace(report, least_epochs=report.max_epochs, ends=AT_LIMIT)
+        if any(map(_has_lost_patience, self._trainer.callback_handler.callbacks)):
+            return replace(report, ends=AT_LIMIT)
         return report
 
     def next_stop(self) -> float:
@@ -110,6 +117,7 @@ class TrainerEpochs:
             while True:
                 run_pass(**arguments | {"epoch": self._epoch})
                 arguments["resume_from_checkpoint"] = None
+                self._check_epoch()
                 if trainer.control.should_training_stop:
                     return
                 if trainer.control.should_epoch_stop:
@@ -125,3 +133,23 @@ class TrainerEpochs:
             self._epoch = least
             self._script = replace(self._script, least_epochs=least)
         self._loaders.begin_epoch(self.calendar)
+        self._steps_before_epoch = self._steps
+        self._readers = None
+        if self._loop.step == self.calendar.forecast.step_at(self._epoch):
+            self._readers = self.calendar.readers_with(self._loaders.number)
+
+    def _check_epoch(self) -> None:
+        """Tell the self-check what this machine has read, if the epoch is over."""
+        check = self._rounds.self_check
+        if check is None or self._readers is None or not self.is_over:
+            return
+        args = self._trainer.args
+        batches = (self._steps - self._steps_before_epoch) * args.gradient_accumulation_steps * args.world_size
+        readers = self._readers | self.calendar.readers_with(self._loaders.number)
+        check.after_epoch(self._epoch, self._loaders.data[0], batches, readers, is_new=False)
+
+
+def _has_lost_patience(callback: Any) -> bool:
+    """Return whether this is an ``EarlyStoppingCallback`` that ends training."""
+    patience = getattr(callback, "early_stopping_patience", math.inf)
+    return bool(getattr(callback, "early_stopping_patience_counter", 0) >= max(patience, 1))

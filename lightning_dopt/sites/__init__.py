@@ -47,10 +47,11 @@ Start with ``site``, which a training loop calls, and then read ``rounds``.
 a site              ``site``, ``options``, ``member`` (its identity), ``steps``, ``live``
 joining             ``joining`` (checks, and a number), ``start`` (the first model), ``shortcuts``
 a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``
-rules of a closer   ``closing`` (when, and with which weights), ``screening``, ``proposal``, ``fitting``
+rules of a closer   ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
 untrained tensors   ``untrained``, ``states``; ``freezing``, ``added`` and ``unmoved`` for a changing set
 epochs and the end  ``gathering`` (the start of the calendar), ``metrics/`` (validations, and the best checkpoint)
+the self-check      ``outcome/``
 speed               ``pace``, ``heartbeats``, ``forecast``
 snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``, ``own_copy``
 a silent store      ``patience``, ``outages``, ``alone``, ``reunion``, ``differences``

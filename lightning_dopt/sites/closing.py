@@ -11,6 +11,7 @@ from statistics import median
 
 from lightning_dopt_command.store.log import OUTSIZED, REPLACED, SAME_NAME, WRITTEN_ALONE, Offer, OfferKey, Record
 
+from . import data_sets
 from .options import Averaging, SiteOptions
 
 LATE_WEIGHT = 0.5  # a late change was computed from the anchors of the round before
@@ -205,15 +206,14 @@ def _outsized_offers(offers: Sequence[Offer], period: int) -> dict[OfferKey, str
 
 
 def _weights(offers: Sequence[Offer], step: int) -> dict[OfferKey, float]:
-    """Return weights that follow the samples, and add up to one."""
+    """Return weights that add up to one. Within a data set they follow the samples."""
     limit = _samples_limit([offer.samples for offer in offers])
     credited = {}
     for offer in offers:
         credited[offer.key] = float(min(offer.samples, limit))
         if offer.step != step:
             credited[offer.key] *= LATE_WEIGHT
-    total = sum(credited.values()) or 1.0
-    return {key: samples / total for key, samples in credited.items()}
+    return data_sets.weights(offers, credited)
 
 
 def stretched(offers: Sequence[Offer]) -> tuple[Offer, ...]:

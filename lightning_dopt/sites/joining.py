@@ -85,6 +85,10 @@ class RunEntry:
     """The name of the site that trains at the host, if one does."""
     copy: Client | None = field(default=None, kw_only=True)
     """Reads this machine's own copy of the run, if it has entered by that because the store is silent."""
+    key: str = field(default="", kw_only=True, repr=False)
+    """The run's key for hashes of samples and texts, from format 4 on."""
+    has_waited: bool = field(default=False, kw_only=True)
+    """Whether it has said that it waits for the machines that start together."""
 
     @property
     def source(self) -> Client:
@@ -156,11 +160,16 @@ async def enter(
     if run is None:
         run = await _open_or_create_run(entry, plan)
     entry.format = run["format"]
+    entry.key = run["key"] if entry.format >= 4 else ""
     entry.defaults = _match_plan(store.url, run, plan)
     for option in ("shares", "closer"):
         own = getattr(options, option)
         if run[option] != own:
             raise RefusalError(f"{OWNER}({option}={own!r}): the run at {store.url} has {option}={run[option]!r}")
+    if options.weight is not None and entry.format < 4:
+        client.warn(
+            "weight has no effect, since the run began with an earlier release, which weighs machines by their samples"
+        )
     client.establish(RUN)
     if entry.copy is None:
         entry.number = await _claim_number(client, options)
@@ -233,6 +242,7 @@ async def _open_or_create_run(entry: RunEntry, plan: Plan) -> dict[str, Any]:
     run = await open_run(client, options.secret)
     client.timeout = options.timeout
     own = {"plan": identity(plan), "plan_text": repr(plan), "shares": options.shares, "closer": options.closer}
+    own["key"] = secrets.token_hex(16)
     if options.closer is None and (run is None or run["closer"] is None):
         await _probe(client, entry.token)
     else:  # keys without the right to delete are refused now

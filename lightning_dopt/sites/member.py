@@ -50,6 +50,9 @@ class Member(RunEntry):
     """The anchors that this site asks to add. It need not download equal ones of another site."""
     frozen: Collection[str] = ()
     """The weights that have anchors, and are frozen now."""
+    data: str = ""
+    """A name of its training data, which the loop sets."""
+    ranks: int = 1
     rate: float = 0.0
     """See :attr:`Offer.rate`."""
     small_bytes: float = math.inf
@@ -102,6 +105,15 @@ class Member(RunEntry):
         if calendar is not None and has_ended and self.ends_run(calendar):
             return report
         return replace(report, ends="")
+
+    def with_data(self, offer: Offer) -> Offer:
+        """Add to an offer what its weight follows. Runs of earlier formats weigh all offers by their samples."""
+        if self.format < 4:
+            return offer
+        weight = self.options.weight
+        if isinstance(weight, str):
+            return replace(offer, data=weight, ranks=self.ranks)
+        return replace(offer, data=self.data, ranks=self.ranks, data_weight=weight or 0.0)
 
     def ends_run(self, calendar: Calendar) -> bool:
         """Return whether the run ends if this machine does: it is the first one, or has reached the first one's limits."""

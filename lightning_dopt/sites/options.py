@@ -8,7 +8,9 @@ from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt.errors import RefusalError
+from lightning_dopt_command.store import weights
 from lightning_dopt_command.store.log import NAME, SECRET
+from lightning_dopt_command.store.weights import Weight
 
 Averaging = Literal["auto", "all", "pieces"]
 OWNER = "SiteStrategy"
@@ -34,6 +36,7 @@ class SiteOptions:
     secret: str | None = field(default=None, repr=False)
     folder: Path | None = None
     """The machine's folder under ``dopt host`` and ``dopt join``. The site keeps a copy of the model there."""
+    weight: Weight = None
 
     def __post_init__(self) -> None:
         _check_name("name", self.name)
@@ -51,6 +54,7 @@ class SiteOptions:
             check_int(OWNER, "shares", self.shares, 1)
         check_choice(OWNER, "averaging", self.averaging, get_args(Averaging))
         check_flag(OWNER, "pace", self.pace)
+        object.__setattr__(self, "weight", weights.parse(self.weight, f"{OWNER}: weight="))
         if self.closer is not None and self.averaging == "pieces":
             raise RefusalError(
                 f"{OWNER}(closer={self.closer!r}, averaging='pieces'): machines race for pieces; use 'all'"

@@ -13,7 +13,7 @@ from lightning_dopt.sync.ladder import BITS, FRAGMENTS, INTERVALS
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer, at, read_record
 
-from . import fitting
+from . import data_sets, fitting
 from .closing import BEATING_SITES, SLACK, Timing
 from .heartbeats import BEHIND_SILENCE, Heartbeats
 from .history import History
@@ -156,6 +156,9 @@ class Pace:
             rates = [self.upload_rate or math.inf]
         grace = self.member.options.grace
         timing = Timing.of(seconds, len(head.offers), grace, due.nbytes / median_high(rates))
+        # The fast sites are then early by up to a round.
+        if grace is None and data_sets.waits_for(head) is not None:
+            timing = replace(timing, grace=timing.grace + timing.round)
         if not self.member.layout.fitted or grace is not None:
             return timing
         # A site may be ahead by the overlap, and loses nothing in it. A slow one can only offer between two of its steps.
@@ -221,7 +224,8 @@ class Pace:
         if fastest:
             ratio = seconds / fastest
         self._stride = ratio if ratio > SLACK else 1.0
-        if self.member.layout.fitted and self.member.options.pace:
+        is_awaited = data_sets.waits_for(self.history.head) is not None
+        if self.member.layout.fitted and self.member.options.pace and not is_awaited:
             self._advise(ratio)
 
     def _advise(self, ratio: float) -> None:

@@ -10,7 +10,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.log import Offer, Record
 
-from . import closing, compact, differences, fitting
+from . import closing, compact, data_sets, differences, fitting
 from .member import Member
 from .screening import Screen
 
@@ -69,7 +69,7 @@ class Proposal:
             parent=self.parent.digest,
             offers=self.listed,
             reached=self._reached(),
-            step_seconds=closing.fastest(self.counted_on_time),
+            step_seconds=data_sets.step_seconds(closing.fastest(self.counted_on_time), self.listed),
             fingerprint=closing.common_fingerprint(self.on_time, len(self.own.fingerprint)),
             means=means and bool(self.counted),
             tail_rounds=self.parent.tail_rounds + 1,

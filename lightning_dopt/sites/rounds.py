@@ -19,6 +19,7 @@ from lightning_dopt.sync.ladder import BITS, Rung
 from lightning_dopt_command.store.log import Offer, Record
 
 from .anchors import fingerprint
+from .data_sets import DataSetNotice
 from .fragments import FlatFragment
 from .freezing import Freezing
 from .layout import Round
@@ -77,6 +78,7 @@ class StoreRounds:
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
         self._payoff = PayoffNotice(self.client.warn)
+        self._data_sets = DataSetNotice(self.client.say)
         self._announced_rung: Rung | None = None
 
     @property
@@ -178,6 +180,7 @@ class StoreRounds:
             fingerprint=anchor_values,
             progress=self.history.report(self.ended),
         )
+        offer = self.member.with_data(offer)
         if not self.layout.fitted:
             return offer
         masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes
@@ -254,6 +257,7 @@ class StoreRounds:
         self.pace.watch(late=was_late)
         self._announce_rung()
         self._payoff.on_applied(record)
+        self._data_sets.on_applied(record)
 
     def clear_variates(self) -> None:
         """Forget the control variates, if this site has any."""

@@ -177,11 +177,11 @@ class Standing:
 
 
 class Company:
-    """Says which other sites join and leave, as the records show it.
+    """Says which other sites come and go. The records do not tell a cut link from a machine that has stopped.
 
     Args:
         number: Number of this site.
-        rounds: Rounds in which all fragments are sent once. A site that has missed twice as many has left.
+        rounds: Rounds in which all fragments are sent once. A site that has missed twice as many is missing.
         say: Called with a line.
         founder: The name of the host's own site. It starts the run, even if another site got a lower number.
     """
@@ -194,6 +194,7 @@ class Company:
         self._records = 0
         self._seen: dict[str, int] = {}
         """The count of the last record with each name."""
+        self._missing: set[str] = set()
 
     def on_applied(self, record: Record) -> None:
         """Say which sites have joined, left or ended with this record."""
@@ -202,26 +203,27 @@ class Company:
             return
         self._records += 1
         others = [offer for offer in record.offers if offer.number != self.number and offer.problem != log.DAMAGED]
-        new = {offer.name for offer in others} - self._seen.keys()
+        back = {offer.name for offer in others} & self._missing
+        self._tell(record, back, "is back", "are back")
+        new = {offer.name for offer in others} - self._seen.keys() - back
         earlier = {name for name in new if name == self.founder}
         if self._records <= 2 * self.rounds:
             earlier |= new & {offer.name for offer in others if offer.number < self.number}
         if earlier:
             self.say(f"step {record.reached}: training together with {_listed(earlier)}")
-        self._tell(record, new - earlier, "joined")
+        self._tell(record, new - earlier, "has joined", "have joined")
         self._seen |= {offer.name: self._records for offer in others}
         gone = {name for name, seen in self._seen.items() if self._records - seen >= 2 * self.rounds}
         ended = {offer.name for offer in others if offer.done}
-        self._tell(record, gone, "left")
+        self._missing = (self._missing - back) | gone
+        self._tell(record, gone, "is stopped or cut off", "are stopped or cut off")
         if not record.last:
-            self._tell(record, ended, "ended")
+            self._tell(record, ended, "has ended", "have ended")
         self._seen = {name: seen for name, seen in self._seen.items() if name not in gone | ended}
 
-    def _tell(self, record: Record, names: set[str], what: str) -> None:
-        if not names:
-            return
-        verb = "has" if len(names) == 1 else "have"
-        self.say(f"step {record.reached}: {_listed(names)} {verb} {what}")
+    def _tell(self, record: Record, names: set[str], of_one: str, of_several: str) -> None:
+        if names:
+            self.say(f"step {record.reached}: {_listed(names)} {of_one if len(names) == 1 else of_several}")
 
 
 def _listed(names: set[str]) -> str:

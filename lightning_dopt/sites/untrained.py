@@ -98,7 +98,8 @@ class Untrained:
 
     @property
     def _trained(self) -> set[str]:
-        return {name for fragment in self.history.anchors for name in fragment.names}
+        """The weights that only the rounds change. A stored state may have buffers, if the script assigns them."""
+        return {name for fragment in self.history.anchors if not fragment.buffers for name in fragment.names}
 
     @property
     def _is_keeper(self) -> bool:

@@ -38,6 +38,7 @@ class SlowLinkStrategy(ReplicaStrategy):
 
     In a process that ``dopt host`` or ``dopt join`` has started, this call returns a :class:`SiteStrategy` with the same plan:
     the machine then takes part in the hosted run, and its own devices average their gradients in every step.
+    With ``dopt host --lockstep`` the machines are fixed ranks instead.
 
     Args:
         sync_every: Optimizer steps per round, at least 1. ``"adaptive"`` follows the link, or is 8 if another option
@@ -64,7 +65,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     @override
     def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
-        if not hosted.is_launched():
+        if not hosted.is_launched() or hosted.is_lockstep():
             return None
         if cls is not SlowLinkStrategy:
             raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")

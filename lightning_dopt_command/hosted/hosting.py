@@ -35,6 +35,8 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         OSError: the port cannot be opened.
     """
     inside = addresses.from_inside(options.bind)
+    _keep_kind_of_run(options, folder)
+    launcher.is_lockstep = options.lockstep
     if repaired := await repair.repair(folder.path):
         launcher.say(repaired)
     budget = needs.set_budget(folder.path, options.keep_gb)
@@ -48,7 +50,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         (folder.path / MACHINES).unlink(missing_ok=True)
     host_end.withdraw(folder)
     roster = Roster(folder.path / layout.MACHINES, options.machines, folder.name if options.command else "")
-    switchboard = Switchboard(roster, folder.name, launcher.word)
+    switchboard = Switchboard(roster, folder.name, launcher.word, options.lockstep)
     routes = {("GET", messages.PATH): switchboard.answer}
     service = server.Host(folder.path, options.port, options.bind, name=folder.name, routes=routes)
     service.start()
@@ -78,6 +80,21 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     finally:
         announcing.cancel()
         service.stop()
+
+
+def _keep_kind_of_run(options: HostOptions, folder: Folder) -> None:
+    """Refuse to add or remove ``--lockstep`` in the folder of a run: the command would begin at step 0 without a word."""
+    mark = folder.path / layout.LOCKSTEP
+    if options.lockstep and (folder.path / places.OBJECTS / log.RUN).exists():
+        raise RefusalError(
+            f"--lockstep: the run in {folder.typed} began without it; remove it, or use a different --dir"
+        )
+    if options.lockstep:
+        folder.write(layout.LOCKSTEP, "")
+    elif mark.exists() and layout.fit_folder(folder.path, 1).exists():
+        raise RefusalError(f"the run in {folder.typed} began with --lockstep; add that, or use a different --dir")
+    else:
+        mark.unlink(missing_ok=True)
 
 
 def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher: Launcher) -> None:

@@ -30,6 +30,7 @@ JOIN_SECONDS = 300.0
 HUNG_SECONDS = 120.0
 """Time without a step after which a host that has finished no longer waits for a command that hangs."""
 _LOOK_SECONDS = 0.5
+_STARTUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 _STOPPED = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a command that was asked to end."""
 
@@ -54,6 +55,8 @@ class Launcher:
         self._restarts = Restarts(options.restarts)
         self.word = secrets.token_hex(8)
         """Tells this launcher from another with the same name."""
+        self.is_lockstep = False
+        """Whether this machine hosts with ``--lockstep``. The others learn that from the host."""
         self._signal = 0
         self._has_given_up = False
         self.stopped = asyncio.Event()
@@ -190,6 +193,11 @@ class Launcher:
             environment["DOPT_ALLOW_CHANGES"] = "1"
         if self._options.local_fits:
             environment["DOPT_LOCAL_FITS"] = "1"
+        if self._options.weight is not None:
+            environment["DOPT_WEIGHT"] = self._options.weight
+        if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):
+            environment["DOPT_LOCKSTEP"] = "1"
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, environment.get("PYTHONPATH")]))
         environment.pop(invitation.VARIABLE, None)
         if place.invitation is not None:
             environment[invitation.VARIABLE] = place.invitation.word

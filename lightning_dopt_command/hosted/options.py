@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.store import log
+from lightning_dopt_command.store import log, weights
 from lightning_dopt_command.store.host import invitation
 
 PORT = 29600
@@ -50,6 +50,7 @@ class LauncherOptions:
     kill_hung: float | None
     allow_changes: bool
     local_fits: bool
+    weight: str | None
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,7 @@ class HostOptions(LauncherOptions):
     bind: str
     machines: int
     keep_gb: float | None
+    lockstep: bool
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,11 @@ class _LauncherParser(argparse.ArgumentParser):
         self.add_argument("--allow_changes", action="store_true", help=changes)
         local = "let fits with one of Lightning's own strategies train on this machine alone"
         self.add_argument("--local_fits", action="store_true", help=local)
+        weight = (
+            "how much this machine's data count if others have different data (default: its number of devices); "
+            "`samples` on all machines says that all data are random parts of one data set"
+        )
+        self.add_argument("--weight", metavar="NUMBER|samples", help=weight)
 
     def error(self, message: str) -> NoReturn:
         raise RefusalError(message)
@@ -101,6 +108,8 @@ class _LauncherParser(argparse.ArgumentParser):
             raise RefusalError(f"--restarts {given.restarts}: must be at least 0")
         if given.kill_hung is not None and not given.kill_hung > 0:
             raise RefusalError(f"--kill_hung {given.kill_hung:g}: must be more than 0")
+        if given.weight is not None:
+            weights.parse(given.weight, "--weight ")
         if given.name is not None and not log.NAME.fullmatch(given.name):
             raise RefusalError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
         if command and shutil.which(command[0]) is None:
@@ -124,11 +133,15 @@ def parse_host(words: Sequence[str]) -> HostOptions:
     parser.add_argument("--machines", type=int, default=1, metavar="N", help=machines)
     keep = "gigabytes of disk for up to 10 earlier models of a run (default: a quarter of the free disk)"
     parser.add_argument("--keep_gb", type=float, metavar="GB", help=keep)
+    lockstep = "run slow_link on N fixed ranks, which see what they see under DDP, and all wait for the slowest"
+    parser.add_argument("--lockstep", action="store_true", help=lockstep)
     options = HostOptions(**parser.read(words))
     if options.keep_gb is not None and not 0 <= options.keep_gb <= 1e9:
         raise RefusalError(f"--keep_gb {options.keep_gb:g}: must be a number of gigabytes, or 0 to keep none")
     if options.machines < 1:
         raise RefusalError(f"--machines {options.machines}: must be at least 1")
+    if options.lockstep and options.machines < 2:
+        raise RefusalError("--lockstep: needs the number of machines; add --machines N, with N at least 2")
     if not 0 < options.port < 65_536:
         raise RefusalError(f"--port {options.port}: must be from 1 to 65535")
     return options

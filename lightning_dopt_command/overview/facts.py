@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from typing import Any
 
 from lightning_dopt_command import units
 from lightning_dopt_command.overview.speed import Work, compare, window_start
@@ -13,6 +14,14 @@ from lightning_dopt_command.readings import ALONE, FINISHED, HUNG, STOPPED, TRAI
 
 SILENT, UNKNOWN = "silent", "unknown"
 _EVENTS = {ALONE: "was cut off", TRAINING: "was connected again", FINISHED: "finished", STOPPED: "stopped"}
+FINDINGS = {
+    "coverage": "epochs leave out a part of the data",
+    "batches": "machines train on the same batches",
+    "validation": "a machine trains on another's validation data",
+    "schedule": "the learning-rate schedule does not fit the run",
+    "gather": "all_gather covers only one machine",
+    "state": "the machines have ended with different models",
+}
 
 Starts = Sequence[Sequence[Reading]]
 """The readings of a machine: a list for each start of its process, oldest first."""
@@ -61,6 +70,24 @@ class Machine:
 
 
 @dataclass(frozen=True)
+class SelfCheck:
+    """The worst figures that the machines of a hosted run have found. ``None`` means that something was not compared."""
+
+    coverage: float | None = None
+    """The mean share of the training data that an epoch has read."""
+    same_batches: int | None = None
+    """The number of further machines that train on one machine's batches."""
+    leaked: float | None = None
+    """The share of a machine's validation samples that another trains on."""
+    last_learning_rate: float | None = None
+    """As a share of the highest."""
+    unequal_tensors: int | None = None
+    """The number of entries of the last ``state_dict`` that differ between machines."""
+    findings: list[str] = field(default_factory=list)
+    """The kinds of the warnings; see :data:`FINDINGS`."""
+
+
+@dataclass(frozen=True)
 class Overview:
     """The facts of a run. ``None`` means that something is not known."""
 
@@ -82,6 +109,7 @@ class Overview:
     val_accuracy: float | None = None
     is_own_copy: bool = False
     """Whether the host is gone, so that only one machine is known."""
+    self_check: SelfCheck = field(default_factory=SelfCheck)
 
     @property
     def has_ended(self) -> bool:
@@ -132,6 +160,8 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         machines.append(_machine(each, work[machine], share, began, now))
     events = [event for each in starts.values() for event in _events(each, began, now)]
     head = leading[-1]
+    self_check = _self_check([each[-1][-1] for each in starts.values()])
+    hung = [_hung(starts[machine][-1][-1]) for machine, state in states.items() if state == HUNG]
     return Overview(
         name=name,
         state=states[head.machine],
@@ -147,9 +177,29 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
         held_back_by=held_back_by,
         machines=machines,
         events=sorted(events, key=lambda event: event.seconds),
-        notes=[_hung(starts[machine][-1][-1]) for machine, state in states.items() if state == HUNG],
+        notes=[*hung, *map(_finding, self_check.findings)],
+        self_check=self_check,
         val_accuracy=max(reversed(ordered), key=lambda reading: reading.val_step).val_accuracy,
     )
+
+
+def _self_check(lasts: Sequence[Reading]) -> SelfCheck:
+    def known(name: str) -> list[Any]:
+        return [value for last in lasts if (value := getattr(last, name)) is not None]
+
+    return SelfCheck(
+        coverage=min(known("coverage"), default=None),
+        same_batches=max(known("same_batches"), default=None),
+        leaked=max(known("leaked"), default=None),
+        # A machine that came late or skips steps may have missed the peak.
+        last_learning_rate=min(known("last_learning_rate"), default=None),
+        unequal_tensors=max(known("unequal_tensors"), default=None),
+        findings=sorted({kind for last in lasts for kind in last.findings.split()}),
+    )
+
+
+def _finding(kind: str) -> str:
+    return f"Self-check: {FINDINGS.get(kind, kind)}. The output of the machines has the details."
 
 
 def _by_machine(readings: Iterable[Reading]) -> dict[str, list[list[Reading]]]:

@@ -3,6 +3,7 @@
 ::
 
     launcher.json                   how the ranks reach the running launcher
+    lockstep                        at the host: the run began with `--lockstep`
     ranks/readings.jsonl            this machine's own readings of its last fit
     ranks/fit-<n>/last.ckpt         on the first machine: the last complete checkpoint of the n-th fit
     ranks/fit-<n>/last.ckpt.replicas/   the files of this machine's ranks
@@ -21,6 +22,7 @@ from lightning_dopt_command.store import places, series
 
 LAUNCHER = "launcher.json"
 RANKS = "ranks"
+LOCKSTEP = "lockstep"
 MACHINES = f"{RANKS}/machines.json"
 LAST, MODEL = "last.ckpt", "model.ckpt"
 

@@ -62,6 +62,8 @@ class View:
     """How each of them has ended; empty while it runs."""
     is_closed: bool = False
     """Whether the host's own command has ended for good, so that no further attempt can begin."""
+    is_lockstep: bool = False
+    """Whether ``slow_link`` has fixed ranks too."""
 
     def ended(self, how: str) -> list[str]:
         """Return the machines with commands that have ended in this way."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from aiohttp import WSMsgType, web
 
@@ -39,12 +39,13 @@ class _Line:
 class Switchboard:
     """Answers :data:`.messages.PATH`, in the host's thread. ``name`` and ``launch`` are those of its own launcher."""
 
-    def __init__(self, roster: Roster, name: str, launch: str) -> None:
+    def __init__(self, roster: Roster, name: str, launch: str, is_lockstep: bool = False) -> None:
+        self._is_lockstep = is_lockstep
         self._own_name = name
         self._own_launch = launch
         self._roster = roster
         self._lines: dict[str, _Line] = {}
-        self.view = roster.view()
+        self.view = self._present_view()
         """Any thread may read it."""
 
     async def answer(self, request: web.BaseRequest, connection: Connection) -> web.StreamResponse:
@@ -137,8 +138,11 @@ class Switchboard:
         line.queued += len(frame)
         line.has_news.set()
 
+    def _present_view(self) -> messages.View:
+        return replace(self._roster.view(), is_lockstep=self._is_lockstep)
+
     def _publish(self) -> None:
-        view = self._roster.view()
+        view = self._present_view()
         if view != self.view:
             self.view = view
             for line in self._lines.values():

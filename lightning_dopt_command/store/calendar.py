@@ -56,6 +56,10 @@ class LoopReport:
     """The step of the last validation or end of an epoch before that state."""
     ends: str = ""
     """Why the loop would end now. An offer has it only if its machine ends the run."""
+    epoch: int = 0
+    epoch_start: int = 0
+    epoch_end: int = 0
+    """The steps of an epoch with new data, on which the machines have agreed at its start; 0 if they have not."""
 
     def plain(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -192,7 +196,20 @@ class Calendar:
         if notice is not None:
             forecast = self.forecast.revised(forecast, step, notice)
         reasons = [report.ends for report in reports.values() if report.ends]
-        return replace(calendar, forecast=forecast, ended=self.ended or min(reasons, default=""))
+        calendar = replace(calendar, forecast=forecast, ended=self.ended or min(reasons, default=""))
+        return calendar.with_epoch(max(reports.values(), key=lambda report: report.epoch_end, default=LoopReport()))
+
+    def with_epoch(self, report: LoopReport) -> Calendar:
+        """Return this calendar with the epoch that the machines have agreed on, unless that is over."""
+        if report.epoch_end <= report.epoch_start or report.epoch_end < self.step:
+            return self
+        # A slow machine may still be in the epoch before.
+        earlier = [
+            (at, epochs) for at, epochs in self.forecast.points if at < report.epoch_start and epochs < report.epoch
+        ]
+        points = (*earlier[-1:], (report.epoch_start, report.epoch), (report.epoch_end, report.epoch + 1))
+        forecast = Forecast(points, 1 / (report.epoch_end - report.epoch_start))
+        return replace(self, forecast=forecast, read=dict.fromkeys(self.read, forecast.epochs_at(self.step)))
 
     def alone(self, site: str, report: LoopReport, since: int) -> Calendar:
         """Return the calendar of a machine that was cut off at a step. It cannot count on others with the same data."""
@@ -212,12 +229,20 @@ class Calendar:
         total = sum(rates.values())
         return before / total, (before + own.rate) / total
 
+    def readers_with(self, number: int) -> set[int]:
+        """Return the numbers of the machines that now read the same data as one, with its own."""
+        own = self.readers.get(number)
+        if own is None:
+            return {number}
+        return {number} | {n for n, reader in self.readers.items() if reader.is_present and reader.data == own.data}
+
     def _with_script(self, reports: Mapping[str, LoopReport]) -> Calendar:
         calendar = self
         for site, report in reports.items():
             comes_first = (not report.hosts, _number(site)) <= (not calendar.script.hosts, calendar.first)
             if calendar.first < 0 or comes_first:
                 script = replace(report, step=0, passes=0.0, rate=0.0, least_epochs=0.0, decisions="", decided_at=0)
+                script = replace(script, epoch=0, epoch_start=0, epoch_end=0)
                 calendar = replace(calendar, first=_number(site), script=script)
         return calendar
 

@@ -23,6 +23,9 @@
     machines                      the number of machines that start together; `dopt host --machines` writes it
     ready/<step>/<number>         a machine that is ready to begin or to continue the run, with the length of its data
     calendars/<step>              the calendar with which they begin
+    epochs/<step>/<number>        the length of a machine's data, at step 0 and whenever a script loads new ones
+    epochs/<step>/calendar        the epoch that follows from these
+    checks/<number>/<start>-<count>   what a machine has observed of its data and its model, which the others compare
     batches/<label>/<site>        a hash of the first batches of a plain loop, which machines compare
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
@@ -34,6 +37,7 @@
 Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
 and records get none of their fields, so that sites of earlier releases can still take part in it.
 Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
+Format 4 has added the data of an offer, by which it is weighed, and a key for hashes of samples and texts.
 Runs of earlier formats keep their length and their rules.
 """
 
@@ -53,11 +57,12 @@ from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import Checksum, Client, DamagedError, Seal
 
-FORMAT = 3
+FORMAT = 4
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
 READY, MACHINES, CALENDARS = "ready", "machines", "calendars"
+EPOCHS, CHECKS = "epochs", "checks"
 ADDED, ADDED_PARTS = "added", "added-parts"
 STATES, STATE_PARTS = "states", "state-parts"
 CONSTANT_PARTS = "constant-parts"
@@ -194,6 +199,11 @@ class Offer:
     """How many times the usual size the change has, if the record leaves it out for that. Its site then resets itself."""
     progress: LoopReport | None = None
     """The report of a machine under a launcher. A record has its calendar instead."""
+    data: str = ""
+    """A name of the site's training data, from format 4 on; see :mod:`lightning_dopt.sites.data_sets`."""
+    ranks: int = 1
+    data_weight: float = 0.0
+    """The weight that the user has given those data; 0 if none."""
 
     @cached_property
     def number(self) -> int:
@@ -241,6 +251,7 @@ class Offer:
             self.reached,
             self.steps,
             self.model,
+            self.ranks,
             *self.still,
             *(term.model for term in self.corrections),
         )
@@ -259,6 +270,7 @@ class Offer:
             and all(type(flag) is bool for flag in flags)
             and type(self.parent) is str
             and type(self.unmoved) is str
+            and type(self.data) is str
             and type(self.reports) is bool
             and (self.variates is None or type(self.variates) is int)
             and (self.progress is None or self.progress.is_valid())
@@ -271,6 +283,8 @@ class Offer:
             all(0 <= number < NUMBER_LIMIT for number in (*counts, *measures, self.scale, self.buffers, self.rate))
             and all(SITE.fullmatch(term.site) and abs(term.factor) <= 1 for term in self.corrections)
             and 0 <= self.share <= 1
+            and 0 <= self.data_weight < NUMBER_LIMIT
+            and 0 < self.ranks < NUMBER_LIMIT
             and all(map(math.isfinite, self.fingerprint))
             and (self.loss is None or math.isfinite(self.loss))
         )

@@ -135,6 +135,7 @@ class PictureFolder(LightningDataModule):
         self.splits: dict[str, list[Picture]] = {}
         """This rank's images for ``train``, ``val`` and ``test``, after ``setup``."""
         self._shares: dict[str, Shares] = {}
+        self._fingerprints: dict[str, str] = {}
 
     def setup(self, stage: str) -> None:
         """Find the images, and agree with the other ranks on the classes and on who reads what. Collective."""
@@ -163,6 +164,7 @@ class PictureFolder(LightningDataModule):
                 by_split["test"] = by_split["val"]  # type: ignore[assignment]
             if self.splits["test"]:
                 folder.doubts.append(f"{self.path} {NO_TEST_SPLIT}")
+        self._fingerprints = fingerprints
         self._shares = {
             split: Shares(self.trainer, fingerprints[split], len(self.splits[split])) for split in self.splits
         }
@@ -299,8 +301,10 @@ class PictureFolder(LightningDataModule):
         training = split == "train"
         pictures = self.splits[split] or next(pictures for pictures in self.splits.values() if pictures)[:1]
         workers = default_workers(self.trainer) if self.num_workers is None else self.num_workers
+        dataset: Any = self._dataset(pictures, split, module.label_names, module.data_config, module.bits)
+        dataset.dopt_data_id = self._fingerprints[split]  # tells a hosted run which machines have the same files
         return loader_class(sampler)(
-            self._dataset(pictures, split, module.label_names, module.data_config, module.bits),
+            dataset,
             self.batch_size,
             sampler=sampler,
             drop_last=training and len(sampler) >= self.batch_size,

@@ -228,3 +228,17 @@ def test_machines_with_different_versions_of_torch(machines):
     other = machines.join("b", job, python=os.path.abspath(OTHER_PYTHON)).says("1 more of 3 machines")
     results = results_of([host, other, machines.join("c", job)])
     assert len({result["gossip"] for result in results}) == 1
+
+
+def test_lockstep_gives_slow_link_the_ranks_of_plain_gloo(machines):
+    job = {"strategies": ["slow_link"]}
+    host = machines.host(2, job, "--lockstep")
+    results = results_of([host, machines.join("b", job)])
+    assert [result["rank"] for result in results] == [0, 1]
+    assert results == machines.over_plain_gloo(2, job)
+    listen = ["--port", machines.port, "--bind", "127.0.0.1", "--machines", 2]
+    machines.launch("a", ["host", *listen], job).ends(2).says("--lockstep")
+
+
+def test_lockstep_needs_machines(machines):
+    machines.launch("a", ["host", "--bind", "127.0.0.1", "--lockstep"], None).ends(2).says("--machines")

@@ -17,7 +17,7 @@ import pytest
 import lightning_dopt_command as dopt
 from lightning_dopt_command.hosted import addresses
 from lightning_dopt_command.store.host import invitation
-from tests.support.hosted_commands import PRELUDE, python, until
+from tests.support.hosted_commands import PRELUDE, ROOT, python, until
 from tests.support.hosted_commands import machines as machines
 
 Invitation = invitation.Invitation
@@ -357,3 +357,21 @@ def test_bad_input_ends_with_one_line(tmp_path, monkeypatch, capfd, words, messa
 @pytest.mark.parametrize("address", ["10.0.0.5", "192.168.1.2", "172.17.0.2", "100.64.0.1", "fd00::1", "127.0.0.1"])
 def test_an_address_that_the_internet_does_not_reach_gets_advice(address):
     assert "--address HOST:PORT" in addresses.advice(address, 29600)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_the_name_of_a_strategy_needs_no_import_and_another_sitecustomize_still_runs(machines, tmp_path, package):
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "sitecustomize.py").write_text("NOTE = 'kept'")
+    script = (
+        f"import sitecustomize, {package} as L\n"
+        "assert 'lightning_dopt' not in sys.modules\n"
+        "strategy = L.Trainer(strategy='slow_link', accelerator='cpu').strategy\n"
+        "print(type(strategy).__name__, isinstance(strategy, L.strategies.Strategy), sitecustomize.NOTE)\n"
+        "join()"
+    )
+    host = machines.host(*python(script), variables={"PYTHONPATH": f"{tmp_path / 'own'}:{ROOT}"})
+    assert host.status(280) == 0, host.said
+    assert "SiteStrategy True kept" in host.said

@@ -446,6 +446,22 @@ def assigned_buffer(run: Run) -> LightningModule:
     return module
 
 
+@row("Modules", "a buffer that is set after each validation, and is NaN until then", equal=False)
+def threshold_buffer(run: Run) -> LightningModule:
+    class Thresholded(Net):
+        def __init__(self) -> None:
+            super().__init__()
+            self.register_buffer("threshold", torch.tensor(float("nan")))
+
+        def on_validation_epoch_end(self) -> None:
+            self.threshold.fill_(self.current_epoch + 0.25)
+
+    module = Thresholded()
+    run.fit(module)
+    assert float(module.threshold) == 1.25
+    return module
+
+
 @row("Modules", "buffers of every type, some made by `expand`", ddp=False)
 def odd_buffers(run: Run) -> LightningModule:
     module = Net()

@@ -6,15 +6,17 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import lightning_dopt as dopt
-from tests.support.hosted_scripts import hosted
+from lightning_dopt.sites.model import read_model
+from tests.support.hosted_scripts import findings, hosted
 from tests.support.hugging_face import QUIET, Regression, transformers
 
 pytestmark = pytest.mark.slow
 
 
-def train(machine, sizes=(64, 64), resumes=False, **options):
+def train(machine, sizes=(64, 64), resumes=False, kind=transformers.Trainer, **options):
     noted = SimpleNamespace(read=[], lrs={}, evaluations=[])
 
     class Notes(transformers.TrainerCallback):
@@ -39,7 +41,7 @@ def train(machine, sizes=(64, 64), resumes=False, **options):
         "save_strategy": "epoch",
     }
     args = transformers.TrainingArguments("out", **QUIET | given | options)
-    trainer = transformers.Trainer(Regression(net), args, None, rows, rows[:4], callbacks=[Notes()])
+    trainer = kind(Regression(net), args, None, rows, rows[:4], callbacks=[Notes()])
     dopt.attach_trainer(trainer)
     noted.step = trainer.train(resumes).global_step
     noted.weights = torch.nn.utils.parameters_to_vector(net.parameters()).tolist()
@@ -76,3 +78,49 @@ def test_the_smaller_data_set_is_repeated_also_after_a_checkpoint(tmp_path):
     assert host.lrs[16] == other.lrs[16] == pytest.approx(0.005)
     host, other = two_machines(tmp_path, partial(train, sizes=(16, 64), num_train_epochs=3, resumes=True))
     assert list(host.lrs) == list(other.lrs) == list(range(32, 48))
+
+
+def with_best_model(machine, late):
+    """The second machine's evaluation data ask for larger outputs, so each machine alone would choose another checkpoint."""
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.Linear(4, 1))
+    rows = [{"x": torch.tensor([k / 64]), "labels": torch.full((1,), 4.0)} for k in range(64)]
+    held_out = [{"x": torch.zeros(1), "labels": torch.full((1,), 0.5 + machine.number * (not late))}] * 4
+
+    class Waits(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            machine.before_step(state.global_step)
+
+    given = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True, "num_train_epochs": 12}
+    args = transformers.TrainingArguments("out", **QUIET | given, per_device_train_batch_size=4, learning_rate=0.005)
+    callbacks = [Waits(), transformers.EarlyStoppingCallback(6 if late else 2)]
+    trainer = transformers.Trainer(Regression(net), args, None, rows, held_out, callbacks=callbacks)
+    dopt.attach_trainer(trainer)
+    trainer.train()
+    losses = [line["eval_loss"] for line in trainer.state.log_history if "eval_loss" in line]
+    saved = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
+    torch.testing.assert_close(saved, trainer.model.state_dict(), rtol=0, atol=0)
+    return SimpleNamespace(step=trainer.state.global_step, losses=losses, weights=saved)
+
+
+@pytest.mark.parametrize("late", [0, 70])
+def test_machines_stop_early_together_and_end_with_one_best_model(tmp_path, late):
+    outcomes = hosted(partial(with_best_model, late=late), tmp_path, late=late)
+    host, other = (outcome.result for outcome in outcomes)
+    torch.testing.assert_close(host.weights, other.weights, rtol=0, atol=0)
+    # A late machine has missed the best score, so the host stops first, and the other evaluates once more.
+    assert host.losses[-3:] in (other.losses[-3:], other.losses[-4:-1])
+    assert min(host.losses) < host.losses[-1]
+    assert ("best-of-run" in outcomes[1].said) == bool(late)
+    assert not findings(outcomes[0])
+    stored = read_model(str(tmp_path / "objects"))["state_dict"]
+    torch.testing.assert_close(list(stored.values()), [host.weights[name] for name in stored], rtol=0, atol=0)
+
+
+def test_the_batches_of_a_sampler_of_the_trainers_are_divided(tmp_path):
+    class Grouping(transformers.Trainer):
+        def _get_train_sampler(self, *_):
+            return list(range(63, -1, -1))
+
+    host, other = two_machines(tmp_path, partial(train, kind=Grouping, num_train_epochs=2))
+    assert Counter(host.read + other.read) == dict.fromkeys(range(64), 2)

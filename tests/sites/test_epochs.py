@@ -1,5 +1,6 @@
 """Epochs, validations, schedules and the end of a hosted run, through a Trainer and beside DDP."""
 
+import warnings
 from collections import Counter
 from functools import partial
 from types import SimpleNamespace
@@ -9,7 +10,14 @@ import torch
 from lightning.pytorch import LightningModule, seed_everything
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    TensorDataset,
+)
 
 from lightning_dopt.sites.model import read_model
 from tests.support.hosted_scripts import ddp, hosted
@@ -245,15 +253,52 @@ def test_the_shorter_stream_is_repeated(tmp_path):
     assert reads(runs[1:]) == dict.fromkeys(range(80), 3)
 
 
-def test_data_that_the_user_divides_or_orders_are_read_whole(tmp_path):
+def test_data_that_the_user_divides_are_read_whole_and_those_that_it_orders_are_divided(tmp_path):
     def divided(number):
         return DataLoader(rows(), 4, sampler=DistributedSampler(rows(), 2, number))
 
     assert reads(hosted(partial(fit, data=divided, max_epochs=2), tmp_path)) == dict.fromkeys(range(64), 2)
     ordered = partial(fit, data=lambda _: DataLoader(rows(), 4), max_epochs=1, use_distributed_sampler=False)
     runs = hosted(ordered, tmp_path / "ordered")
+    assert reads(runs) == dict.fromkeys(range(64), 1)
+    assert all(run.result.read == sorted(run.result.read) for run in runs)
+
+
+def test_a_run_of_format_3_keeps_reading_an_ordered_loader_whole(tmp_path, monkeypatch):
+    monkeypatch.setattr("lightning_dopt_command.store.log.FORMAT", 3)
+    ordered = partial(fit, data=lambda _: DataLoader(rows(), 4), max_epochs=1, use_distributed_sampler=False)
+    runs = hosted(ordered, tmp_path)
     assert reads(runs) == dict.fromkeys(range(64), 2)
     assert "read the same batches" in runs[1].said
+
+
+@pytest.mark.parametrize("sampler", [RandomSampler, SubsetRandomSampler], ids=lambda kind: kind.__name__)
+def test_machines_with_different_devices_and_batches_divide_the_order_of_a_sampler(tmp_path, sampler):
+    class Noting(Model):
+        def on_train_end(self):
+            torch.save(self.read, tmp_path / f"rank-{self.trainer.strategy.site_number}-{self.global_rank}")
+
+    def script(machine):
+        def data(number):
+            return DataLoader(rows(96), 4 + 4 * number, sampler=sampler(range(96)))
+
+        fit(machine, Noting, data, max_epochs=2, devices=2 - machine.number, strategy="slow_link_notebook")
+
+    hosted(script, tmp_path)
+    read = [index for file in tmp_path.glob("rank-*") for index in torch.load(file)]
+    assert Counter(read) == dict.fromkeys(range(96), 2)
+
+
+def test_a_warning_of_the_script_is_shown_once_and_the_epochs_are_explained_once(tmp_path):
+    class Noisy(Model):
+        def training_step(self, batch, index):
+            if self.global_step > 2:
+                warnings.warn("an old option", stacklevel=1)
+            return super().training_step(batch, index)
+
+    for run in hosted(partial(fit, model=partial(Noisy, linear, interval="step"), max_epochs=4), tmp_path):
+        assert run.said.count("an old option") == 1
+        assert run.said.count("An epoch is") == 1
 
 
 @each_second_machine

@@ -273,7 +273,7 @@ def test_min_sites_does_not_wait_for_a_site_that_has_ended_and_sites_say_who_com
         await asyncio.gather(run.site("a"), until_killed(run.site("b"), asyncio.sleep(8)))
 
     run_virtually(death())
-    assert run.said[-1] == "machine a: step 12: machine b has left"
+    assert run.said[-1] == "machine a: step 12: machine b is stopped or cut off"
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def test_unequal_sites_process_nine_tenths_of_their_own_samples_in_short_rounds(
     assert counted_samples(run, str(slow_site)) > 0.7 * 4 * sites[0].ended_at / seconds[slow_site]
     assert set(rungs_of(run)[-60:]) == {(2, 4)}
     assert max(turn for turn, _ in rungs_of(run)) <= 8
-    assert not [line for line in run.said if "has left" in line]
+    assert not [line for line in run.said if "stopped or cut off" in line]
     assert sum(f"give it 1/{slower} of its batch size" in line for line in run.said) == 1
 
 

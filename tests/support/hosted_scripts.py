@@ -9,6 +9,7 @@ import logging
 import os
 import pickle
 import random
+import re
 import signal
 import sys
 import time
@@ -143,6 +144,13 @@ def ddp(script, folder, machines=2, check=True):
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, NODE_RANK=str(machine.number), LOCAL_RANK="0")
 
     return _run(script, [Machine(number, folder, "ddp", machines) for number in range(machines)], prepare, check)
+
+
+def findings(outcome):
+    """Return the kinds of the warnings of a machine's self-check, from its closing line."""
+    found = re.search(r"self-check (?:passed|warned of ([a-z, ]+)):", outcome.said)
+    assert found, "the machine has printed no closing line"
+    return set(re.findall(r"\w+", found[1] or ""))
 
 
 def _use_folder_without_threads():

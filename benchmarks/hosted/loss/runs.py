@@ -106,6 +106,8 @@ class _Training:
         if (variates := traits.control_variates()) is not None:
             site.variates = SiteVariates(variates, site.client)
         await site.join()
+        if self.job.sorted_by_target or self.job.in_order:
+            site.member.data = f"part {self.number}"
         clock = asyncio.get_running_loop().time
         began = clock()
         seconds = STEP_SECONDS * self.machine.slower

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
 from lightning_dopt_command.store.client import now
@@ -35,8 +35,6 @@ class Profile:
     name: str
     data: str
     """Hash of its validation data; empty if it has none."""
-    held_out: dict[str, list[int]] = field(default_factory=dict)
-    """Some indices of its validation subsets, by the hash of the whole dataset."""
 
 
 class Roster:
@@ -83,7 +81,8 @@ class Roster:
                 continue
             content = await self.client.read(f"{MACHINES}/{name}")
             if content is not None:
-                self.profiles[number] = Profile(**json.loads(content))
+                given = json.loads(content)  # other releases have further fields
+                self.profiles[number] = Profile(given["name"], given["data"])
                 self.others.add(number)
                 self._read.add(name)
         self.others |= self.living

@@ -5,16 +5,19 @@ write weights. Start with ``rounds``, which every loop calls.
 
 ================  ===========================================================================================
 Lightning         ``strategy``, ``callback``
-its epochs        ``epochs``, with ``reading``, ``limits``, ``schedules``, ``decisions`` and ``missed_epochs``
+its epochs        ``epochs``, with ``reading``, ``limits``, ``lengths``, ``decisions`` and ``missed_epochs``
+its schedulers    ``step_schedulers``, ``schedules``
 its validations   ``metrics/``
 its restarts      ``restart``, ``best``
 the script        ``fits``, ``trials`` (tuners), ``foreign`` (no strategy), ``script`` and ``continuing`` (changes)
 any loop          ``rounds``, ``start`` (joining), ``validation``, ``hosted`` (under ``dopt host`` or ``join``)
 ranks of a site   ``leader``, ``tensors``, ``writes``
 the model         ``frozen``, ``pretrained``, ``constants`` (for ``dopt export``)
-all its tensors   ``whole_model``, with ``untrained``, ``unfrozen`` and ``averages``; ``traits``
+all its tensors   ``whole_model``, with ``untrained``, ``unfrozen``, ``assigned`` and ``averages``; ``traits``
 the calendar      ``position``
-the data          ``loaders``, ``datasets`` (are they the same?), ``first_pass``, ``batches`` (their samples and losses)
+the data          ``loaders``, ``identity`` and ``datasets`` (are they the same?), ``batches`` (their samples and losses)
+their order       ``first_pass``, ``samplers`` (those of the script)
+the outcome       ``self_check``
 reports           ``accounting`` (ledger and logs), ``reporter`` (``dopt status`` and ``dopt watch``)
 ================  ===========================================================================================
 """

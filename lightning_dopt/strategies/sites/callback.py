@@ -78,6 +78,12 @@ class RoundsCallback(Callback):
             pl_module.log_dict(numbers, on_epoch=False, batch_size=1)
 
     @override
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Take what the following hooks put into buffers for assigned values."""
+        if self.rounds.active:
+            self.rounds.assigned.leave_steps()
+
+    @override
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Validate the run's model; the strategy restores this site's weights after all callbacks."""
         self.rounds.before_validation()

@@ -18,7 +18,7 @@ _NAMED = 4
 
 def describe(loop: Loop, site: Site) -> dict[str, Any]:
     """Return the entry ``script`` of the description of a run's model."""
-    settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module))
+    settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), site.entry.key)
     return {"machine": site.options.name, "launch": os.environ.get(hosted.STARTED), "settings": settings}
 
 
@@ -31,6 +31,10 @@ def compare(site: Site, run: Mapping[str, Any] | None, own: Mapping[str, Any]) -
     if run is None:
         return
     began_here = run["machine"] == own["machine"]
+    if usual := script.changed_as_usual(run["settings"], own["settings"]):
+        rank_zero_info(
+            f"These hyperparameters differ from the run's, which their names suggest is intended: {', '.join(usual)}"
+        )
     settings = script.changed_settings(run["settings"], own["settings"], with_data=began_here)
     changes = settings + script.changed_code(run["settings"], own["settings"])
     if not changes:

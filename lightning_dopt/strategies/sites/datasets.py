@@ -1,115 +1,149 @@
-"""Tell whether machines have the same data, from the length of their data sets and a few samples."""
+"""Tell whether machines have the same data: by the script's declaration, or by a few samples that its loader reads.
+
+Without such evidence the data count as different. That costs time at worst, while the opposite would leave samples unread.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
+import hmac
+import os
 import random
-import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.lightning import sized_len
+from lightning_dopt.strategies.sites.samplers import plain_keys, twin_of
 
-PROBES = 8
+DECLARED = "dopt_data_id"
+"""The attribute by which a data set declares its content. Machines with equal values have the same samples in the same order."""
+SAMPLES = 8
 """The number of samples that stand for a data set."""
+_DEPTH = 8
 
 
-def identity_of(loaders: Iterable[Any]) -> str:
-    """Return a short hash that is equal on machines with the same data, whatever their batch sizes and orders.
-
-    A stream cannot be read without consuming it. It counts as this machine's own, and gets a random hash.
-    """
-    descriptions = [_describe(loader) for loader in loaders]
-    return hashlib.sha256(repr(descriptions).encode()).hexdigest()[:12]
+def keyed_hash(key: str, value: object) -> str:
+    """Return a short hash that only those can compute who have the key of the run."""
+    return hmac.new(key.encode(), repr(value).encode(), hashlib.sha256).hexdigest()[:12]
 
 
-def _describe(loader: Any) -> Any:
-    dataset: Any = getattr(loader, "dataset", None)
-    size = sized_len(dataset)
-    if size is None or isinstance(dataset, IterableDataset):
-        return secrets.token_hex(8)
-    indices = sorted({probe * (size - 1) // (PROBES - 1) for probe in range(PROBES) if size})
-    try:
-        samples = [_stable_values(dataset, index) for index in indices]
-    except (TypeError, LookupError, AttributeError, NotImplementedError):
-        # The data set takes only the keys of its own sampler, or needs a worker process.
-        return secrets.token_hex(8)
-    return size, samples, _selection(loader)
+def spread(keys: Sequence[int]) -> list[int]:
+    """Return :data:`SAMPLES` keys at equal distances."""
+    places = {sample * (len(keys) - 1) // (SAMPLES - 1) for sample in range(SAMPLES) if len(keys)}
+    return [int(keys[place]) for place in sorted(places)]
 
 
-def _selection(loader: Any) -> Any:
-    """Describe the part of the data set to which the user's sampler restricts this machine."""
-    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
-    if isinstance(sampler, DistributedSampler):
-        if is_split_between_machines(sampler):
-            return sampler.rank, sampler.num_replicas
-        sampler = getattr(sampler.dataset, "_sampler", None)  # Lightning wraps other samplers
-    indices = getattr(sampler, "indices", None)
-    if indices is None:
+def is_indexed(loader: Any) -> bool:
+    """Return whether a loader takes its samples by keys from a sampler, and not from a stream."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+
+
+def evidence_of(loader: Any, keys: Sequence[Any] = ()) -> object | None:
+    """Describe the data set of a loader by its declaration, or else by the samples with these keys; ``None`` if neither tells."""
+    dataset: Any = getattr(loader, "dataset", loader)
+    declared = getattr(dataset, DECLARED, None)
+    if declared is not None:
+        return sized_len(dataset), str(declared)
+    if not is_indexed(loader) or not keys:
         return None
-    return sorted(map(int, indices))
-
-
-def is_split_between_machines(sampler: DistributedSampler[Any]) -> bool:
-    """Return whether the user has given a sampler more replicas than this machine has ranks."""
-    ranks = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
-    return sampler.num_replicas > ranks
-
-
-def _stable_values(dataset: Any, index: int) -> list[Any]:
-    """Return the values of a sample, without those that an augmentation with a generator of its own changes."""
-    first = _read(dataset, index)
-    second = _read(dataset, index)
-    return [value for value, again in zip(first, second, strict=False) if value == again]
-
-
-def _read(dataset: Any, index: int) -> list[Any]:
-    before = rng_state()
     try:
-        torch.default_generator.manual_seed(index)
-        np.random.seed(index % 2**32)
-        random.seed(index)
-        return list(_values(dataset[index]))
-    finally:
-        set_rng_state(before)
+        samples = _read(loader, keys)
+    except Exception:  # a hook may have yet to prepare the data set; if it is broken, training will say so
+        return None
+    # A data set may hand out only its indices, and leave the loading to the collate function or the module.
+    if {value for sample in samples for value in sample} <= set(map(repr, _values(plain_keys(keys), _DEPTH))):
+        return None
+    return sized_len(dataset), samples
 
 
-def _values(sample: Any) -> Iterator[Any]:
+def _read(loader: DataLoader[Any], keys: Sequence[Any]) -> list[list[str]]:
+    """Describe samples as the loader reads them: in a worker if it has any, since a file that is opened here would be shared."""
+    reader = twin_of(
+        loader,
+        sampler=keys,
+        batch_sampler=None if loader.batch_sampler is None else [[key] for key in keys],
+        collate_fn=_describe,
+        num_workers=min(loader.num_workers, 1),
+        worker_init_fn=partial(_start_worker, loader.worker_init_fn),
+        generator=torch.Generator().manual_seed(0),
+        persistent_workers=False,
+        pin_memory=False,
+        _iterator=None,
+    )
+    # Augmentations draw alike on all machines, with or without workers.
+    stream = RandomStream()
+    stream.seed(0)
+    with stream.active():
+        return list(DataLoader.__iter__(reader))
+
+
+def _start_worker(start: Callable[[int], None] | None, worker: int) -> None:
+    if start is not None:
+        start(worker)
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+
+
+def _describe(samples: Any) -> list[str]:
+    return list(map(repr, _values(samples, _DEPTH)))
+
+
+def _values(sample: Any, depth: int) -> Iterator[Any]:
     if isinstance(sample, torch.Tensor):
-        yield _summary(sample)
-    elif isinstance(sample, str | bytes | int):
-        yield sample
-    elif isinstance(sample, float):
-        yield f"{sample:.3g}"
-    elif isinstance(sample, Mapping):
-        yield from _values(list(sample.values()))
-    elif isinstance(sample, list | tuple):
-        for part in sample:
-            yield from _values(part)
-    elif hasattr(sample, "__array_interface__"):  # arrays and images
+        yield from _values_of_tensor(sample)
+    elif isinstance(sample, Integral):
+        yield int(sample)
+    elif isinstance(sample, Real):
+        yield f"{float(sample):.3g}"
+    elif isinstance(sample, os.PathLike) or (isinstance(sample, str) and os.path.isabs(sample)):
+        yield os.path.basename(sample)  # machines keep their copies in different folders
+    elif depth and (parts := _parts(sample)) is not None:
+        for part in parts:
+            yield from _values(part, depth - 1)
+    elif sample is not None:
+        yield sample  # the text of an unknown object has its address, and so differs between machines
+
+
+def _parts(sample: Any) -> list[Any] | None:
+    if isinstance(sample, Mapping):
+        return list(sample.values())
+    if isinstance(sample, list | tuple):
+        return list(sample)
+    if hasattr(sample, "__array_interface__"):  # arrays and images
         array = np.asarray(sample)
-        is_numeric = array.dtype.kind in "biuf"
-        yield from _values(torch.tensor(array.astype(float)) if is_numeric else array.tolist())
-    elif dataclasses.is_dataclass(sample):
-        yield from _values([getattr(sample, field.name) for field in dataclasses.fields(sample)])
-    elif hasattr(sample, "to_dict"):  # graphs
-        yield from _values(sample.to_dict())
+        if array.dtype.kind in "biuf":
+            return [torch.tensor(array.astype(float if array.dtype.kind == "f" else np.int64))]
+        return [array.tolist()]
+    if dataclasses.is_dataclass(sample):
+        return [getattr(sample, field.name, None) for field in dataclasses.fields(sample)]
+    if hasattr(sample, "to_dict"):  # graphs
+        return [sample.to_dict()]
+    if hasattr(sample, "__dict__") and not callable(sample):
+        return list(vars(sample).values())
+    return None
 
 
-def _summary(tensor: torch.Tensor) -> Any:
-    """Return the shape and a weighted sum. Few of its digits are kept, since processors and image decoders round differently."""
-    if tensor.layout != torch.strided:
-        return tuple(tensor.shape)
-    values = tensor.detach().cpu().flatten()
+def _values_of_tensor(tensor: torch.Tensor) -> Iterator[Any]:
+    """Yield the shape and a weighted sum. Few of its digits are kept, since processors round differently."""
+    values = tensor.detach().cpu()
+    if values.layout != torch.strided:
+        values = values.to_sparse_coo().coalesce().values()
+    values = values.flatten()
     if values.is_complex():
         values = values.abs()
-    weights = 1 + torch.arange(len(values), device="cpu") % 7
-    total = float((values.double().abs().nan_to_num() * weights).sum())
-    digits = 12 if tensor.dtype in (torch.int32, torch.int64) else 3
-    return tuple(tensor.shape), f"{total:.{digits}g}"
+    if len(values) == 1:
+        yield from _values(values.item(), 0)
+        return
+    # With weights of both signs, different samples have sums that differ in their first digit.
+    weights = torch.arange(1, len(values) + 1, dtype=torch.float64, device="cpu").sin()
+    digits = 3 if values.is_floating_point() else 9
+    yield tuple(tensor.shape), f"{float(values.double().nan_to_num() @ weights):.{digits}g}"

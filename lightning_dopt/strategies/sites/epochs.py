@@ -10,16 +10,18 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_dopt._utils.patch import patch, patched, wrap
+from lightning_dopt._utils.patch import patch, wrap
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.lightning import Trainer, _private, rank_zero_info
+from lightning_dopt.sites.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.sites import _private_epochs as private
-from lightning_dopt.strategies.sites import limits, schedules
-from lightning_dopt.strategies.sites.decisions import Decisions, schedulers_of
+from lightning_dopt.strategies.sites import lengths, limits, schedules
+from lightning_dopt.strategies.sites.decisions import Decisions
 from lightning_dopt.strategies.sites.missed_epochs import pass_epochs
 from lightning_dopt.strategies.sites.reading import PassCounter
 from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.sites.step_schedulers import StepSchedulers
 from lightning_dopt_command.store.calendar import AT_LIMIT, Calendar, LoopReport
 
 
@@ -34,6 +36,10 @@ class HostedLoop(TrainerLoop):
     _rounds: SiteRounds
     _calendar: Calendar
     _reading: PassCounter
+    _own_estimate: Callable[[Any], Any]
+    """Lightning's ``estimated_stepping_batches``, which knows only this machine."""
+    _own_length: float
+    _has_chosen_length = False
     _script: LoopReport | None = None
     """The part of this machine's reports that never changes; ``None`` if the run has no calendar."""
 
@@ -41,12 +47,14 @@ class HostedLoop(TrainerLoop):
         super().__init__(trainer)
         self._patches = ExitStack()
         self._decisions = Decisions(trainer)
-        self._manual: list[schedules.ManualSchedule] = []
-        self._schedule = ""
+        self._schedulers = StepSchedulers(trainer, lambda kind, line: self._rounds.find(kind, line))
         self._is_shared = False
-        self._moves_schedulers = False
-        self._position = 0
-        """The position of the schedulers with ``interval="step"``."""
+        self._saved: Callable[[], Mapping[str, Any]] = dict
+        self._has_epoch_factor = False
+        self._agreed_epoch = LoopReport()
+        """Has the steps of the present epoch, if the machines have agreed on them."""
+        self._readers: set[int] | None = None
+        """The machines that divide the present epoch; ``None`` if this start has missed its beginning."""
         self._least_epochs = 0.0
         self._step_before_batch: int | None = None
         """``None`` between two batches."""
@@ -60,24 +68,37 @@ class HostedLoop(TrainerLoop):
 
     # ------------------------------------------------------------------ start
 
+    def enter(self, rounds: SiteRounds, saved: Callable[[], Mapping[str, Any]]) -> None:
+        """Let ``estimated_stepping_batches`` follow the run. ``saved`` returns what :meth:`state_dict` has, once it is loaded."""
+        self._rounds = rounds
+        self._saved = saved
+        kind = type(self.trainer)
+        self._own_estimate = kind.estimated_stepping_batches.fget
+
+        def estimate(trainer: Any) -> Any:
+            return self._estimate() if trainer is self.trainer else self._own_estimate(trainer)
+
+        self._patches.callback(patch(kind, estimated_stepping_batches=property(estimate)))
+
     def note_schedulers(self) -> None:
         """Look at the schedulers as the script has built them, before a checkpoint changes them."""
-        self._schedule = schedules.hash_of(schedulers_of(self.trainer))
+        self._schedulers.note()
 
-    def start(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
-        """Take over Lightning's loops, before the machine joins. ``saved`` is from :meth:`state_dict`, or empty."""
+    def start(self) -> None:
+        """Take over Lightning's loops, before the machine joins."""
         trainer = self.trainer
-        self._rounds = rounds
+        saved = self._saved()
+        loaders = self._rounds.loaders
+        self._own_length = self._own_estimate(trainer)
         self._reading = PassCounter(trainer)
         self._is_shared = saved.get("is_shared", False)
-        self._position = saved.get("position", self._first_position())
+        self._schedulers.start(self._patches, saved, self._reading, self._own_epochs())
         self._validated_until = self.step
         self._least_epochs = saved.get("epochs", self._own_epochs())
+        if trainer.reload_dataloaders_every_n_epochs:
+            loaders.kept_name = loaders.name
         self._script = LoopReport(
-            limits=limits.limits_of(trainer),
-            data=rounds.loaders.identity(loops.training_loaders(trainer) or ()) if rounds.leader.leads else "",
-            schedule=self._schedule,
-            epoch_steps=self._reading.epoch_steps,
+            limits=limits.limits_of(trainer), schedule=self._schedulers.hash, epoch_steps=self._reading.epoch_steps
         )
         fit_loop = trainer.fit_loop
         wrap(self._patches, fit_loop, "on_advance_start", self._begin_epoch)
@@ -87,36 +108,75 @@ class HostedLoop(TrainerLoop):
         wrap(self._patches, fit_loop.epoch_loop, "on_advance_end", self._validate_if_due)
         wrap(self._patches, fit_loop.epoch_loop, "update_lr_schedulers", self._update_schedulers)
         self._patches.callback(setattr, fit_loop, "max_batches", fit_loop.max_batches)
-        self._show_length()
-        if not trainer.lightning_module.automatic_optimization:
-            self._manual = [
-                schedules.ManualSchedule(each) for each in filter(schedules.is_counting, schedulers_of(trainer))
-            ]
 
-    def _show_length(self) -> None:
-        """Let ``estimated_stepping_batches`` follow the run, for code that compares ``global_step`` with it."""
-        kind = type(self.trainer)
-        usual = kind.estimated_stepping_batches.fget
-        planned = usual(self.trainer)
+    def joined(self) -> None:
+        """Decide for which length the schedules were built. The machines that start together have all told theirs by now."""
+        factor = self._epoch_factor(waits=False)
+        own_length = self._own_length if self._own_length > 0 else math.inf
+        if self._rounds.self_check is not None:
+            self._rounds.self_check.hashes_samples = not any(
+                getattr(callback, "is_private", False) for callback in self.trainer.callbacks
+            )
+        self._schedulers.choose_length(factor, own_length)
+        self._has_chosen_length = True
+        if self._is_shared:
+            self._move_schedulers()
 
-        def estimate(trainer: Any) -> Any:
-            if trainer is not self.trainer or not self._is_shared or not self._rounds.active:
-                return usual(trainer)
-            last_step = self._calendar.last_step(self.progress())
-            if self._moves_schedulers or math.isinf(last_step):
-                return planned
-            if trainer.lightning_module.automatic_optimization or last_step == trainer.max_steps:
-                return int(last_step)
-            return round(last_step * self._reading.step_batches)
+    def _epoch_factor(self, waits: bool) -> float | None:
+        """Return the epoch of the machines that start together, in epochs of this one alone. Collective at the first call."""
+        if not self._has_epoch_factor:
+            self._has_epoch_factor = True
+            saved = self._saved()
+            # The schedulers of a checkpoint keep the length that they were built for.
+            self._schedulers.epoch_factor = saved.get("epoch_factor")
+            if not saved:
+                reading = PassCounter(self.trainer)
+                own = LoopReport(
+                    data=self._rounds.loaders.name_in_epochs, rate=reading.rate, least_rate=reading.least_rate
+                )
+                self._schedulers.epoch_factor = lengths.epoch_factor(self._rounds, own, waits)
+        return self._schedulers.epoch_factor
 
-        self._patches.callback(patch(kind, estimated_stepping_batches=property(estimate)))
+    def _estimate(self) -> Any:
+        """Return the length that the schedules are built for, or during training the run's present one."""
+        trainer = self.trainer
+        if self._script is None:
+            self._schedulers.told_length = self._planned_length()
+            return self._schedulers.told_length
+        if not self._is_shared or not self._rounds.active:
+            return self._own_estimate(trainer)
+        last_step = self._calendar.last_step(self.progress())
+        if self._schedulers.is_moving or math.isinf(last_step):
+            return self._planned_length()
+        if self._step_before_batch is not None:
+            self._schedulers.told_length = None
+        if trainer.lightning_module.automatic_optimization or last_step == trainer.max_steps:
+            return int(last_step)
+        return round(last_step * self._reading.step_batches)
+
+    def _planned_length(self) -> Any:
+        trainer = self.trainer
+        own = self._own_estimate(trainer) if self._script is None else self._own_length
+        if trainer.max_epochs <= 0 or not 0 < own < math.inf:
+            return own
+        factor = self._epoch_factor(waits=True)
+        batches = private.batches_of_a_pass(trainer)
+        if factor is None or math.isinf(batches):
+            return own
+        steps = schedules.whole_steps(
+            factor * trainer.max_epochs * math.ceil(batches / trainer.accumulate_grad_batches)
+        )
+        return min(steps, trainer.max_steps) if trainer.max_steps > 0 else steps
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed loop needs besides Lightning's counters."""
-        if not self._is_shared:
+        if self._script is None:
             return {}
-        epochs = self._calendar.forecast.epochs_at(self.step)
-        return {"is_shared": True, "position": self._position, "epochs": epochs}
+        state: dict[str, Any] = {"epoch_factor": self._schedulers.epoch_factor}
+        if self._is_shared:
+            epochs = self._calendar.forecast.epochs_at(self.step)
+            state |= {"is_shared": True, "position": self._schedulers.position, "epochs": epochs}
+        return state
 
     def close(self) -> None:
         """Give Lightning its loops back."""
@@ -133,6 +193,10 @@ class HostedLoop(TrainerLoop):
         is_cut_short = trainer.should_stop and not self.at_planned_end
         report = replace(
             self._script,
+            data=self._rounds.loaders.name_in_epochs,
+            epoch=self._agreed_epoch.epoch,
+            epoch_start=self._agreed_epoch.epoch_start,
+            epoch_end=self._agreed_epoch.epoch_end,
             max_steps=max(trainer.max_steps, 0),
             max_epochs=max(trainer.max_epochs, 0),
             step=self.step,
@@ -151,7 +215,7 @@ class HostedLoop(TrainerLoop):
 
     def follow(self, calendar: Calendar) -> None:
         """Take the run's calendar."""
-        self._calendar = calendar
+        self._calendar = calendar.with_epoch(self._agreed_epoch)
         if calendar.readers.keys() - {self._rounds.loaders.number}:
             self._is_shared = True
 
@@ -216,10 +280,35 @@ class HostedLoop(TrainerLoop):
             pass_epochs(trainer, epoch)
             private.begin_pass(trainer, repeats=False)
             self._decided_at = None
+        is_at_start = not private.is_within_epoch(trainer) and self.step == self._step_before_epoch()
+        self._readers = self._calendar.readers_with(self._rounds.loaders.number) if is_at_start else None
+        if self._is_shared and is_at_start and trainer.reload_dataloaders_every_n_epochs and self._reading.has_begun:
+            self._agree_on_epoch()
         if self._is_shared and not private.is_within_epoch(trainer):
             self._show_batches(done=0)
         begin()
         self._ends_epoch = False
+
+    def _step_before_epoch(self) -> float:
+        return self._calendar.forecast.step_at(self.trainer.current_epoch)
+
+    def _agree_on_epoch(self) -> None:
+        """Load the data of the epoch that begins, and give it the steps in which the machines read them."""
+        rounds = self._rounds
+        if rounds.format < 4 or rounds.has_last_model:
+            return
+        self.trainer.fit_loop.setup_data()
+        self._reading.begin_pass()
+        own = self.progress()
+        assert own is not None
+        epoch = self.trainer.current_epoch
+        agreed = lengths.new_epoch(rounds, self._calendar, own, epoch)
+        steps = lengths.steps_of(agreed)
+        if math.isfinite(steps):
+            self._agreed_epoch = LoopReport(epoch=epoch, epoch_start=self.step, epoch_end=self.step + int(steps))
+            self.follow(self._calendar)
+            rounds.loaders.begin_epoch(agreed)
+            self._readers = agreed.readers_with(rounds.loaders.number)
 
     def _begin_loading(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         """Let a stream continue across the end of an epoch. If it began again, its last samples might never be read."""
@@ -236,7 +325,43 @@ class HostedLoop(TrainerLoop):
         if not (self._ends_epoch or self._rounds.has_last_model or trainer.should_stop):
             self._least_epochs = trainer.current_epoch + 1
         self._decided_at = int(min(self._last_step_of_epoch(), self.step))
+        self._check_epoch()
         end()
+
+    def _check_epoch(self) -> None:
+        """Tell the self-check what this machine has read, if the epoch was meant to read all data."""
+        trainer = self.trainer
+        check = self._rounds.self_check
+        if check is None:
+            return
+        check.collect_samples()
+        is_limited = isinstance(trainer.limit_train_batches, int) or trainer.limit_train_batches < 1.0
+        if self._readers is None or not self._is_shared or not self._ends_epoch or is_limited:
+            return
+        loaders = self._rounds.loaders
+        readers = self._readers | self._calendar.readers_with(loaders.number)
+        # Of several loaders, the one that decides the length of a pass is read once.
+        for data in [data for data in loaders.data if data.batches == private.batches_of_a_pass(trainer)][:1]:
+            is_new = bool(trainer.reload_dataloaders_every_n_epochs and self._agreed_epoch.epoch_end)
+            check.after_epoch(trainer.current_epoch, data, self._reading.batches_of_pass, readers, is_new)
+
+    def note_gather(self) -> None:
+        """Warn that ``all_gather`` leaves out the other machines, if the run has any."""
+        if self._is_shared and self._rounds.active:
+            self._rounds.find(
+                "gather", f"self.all_gather returns only this machine's values during training; {LOCKSTEP}"
+            )
+
+    def observe(self, batch: Any) -> None:
+        """Show the self-check a batch before it moves to the device."""
+        check = self._rounds.self_check if self._script is not None else None
+        if check is None:
+            return
+        if self.trainer.training:
+            is_divided = self._rounds.loaders.is_divisible
+            check.add_training_batch(batch, self._reading.passes, self.trainer.current_epoch * is_divided)
+        elif self.trainer.validating:
+            check.add_validation_batch(batch)
 
     def _show_batches(self, done: int) -> None:
         """Set ``num_training_batches`` to the batches that are ``done`` and those that this epoch has left."""
@@ -255,8 +380,7 @@ class HostedLoop(TrainerLoop):
         self._step_before_batch = self.step
         self._validation_due = self._next_validation()
         self._agree_on_decisions()
-        for schedule in self._manual:
-            schedule.before_batch()
+        self._schedulers.before_batch(self._calendar.last_step() if self._is_shared else math.inf)
         if not self._is_shared:
             return
         batches = self._batches.current.ready
@@ -282,11 +406,13 @@ class HostedLoop(TrainerLoop):
         if self._step_before_batch is None:
             return
         trainer = self.trainer
+        if not self._reading.has_begun:
+            self._rounds.loaders.after_first_batch()
         self._reading.count_batch(self.step - self._step_before_batch)
         if not self._is_shared:
             self._ends_epoch = trainer.is_last_batch
             self._least_epochs = self._own_epochs()
-            self._position += self.step - self._step_before_batch
+            self._schedulers.position += self.step - self._step_before_batch
             return
         # With manual optimization the batch may have taken more steps than expected.
         if not trainer.lightning_module.automatic_optimization:
@@ -301,26 +427,10 @@ class HostedLoop(TrainerLoop):
 
     # ------------------------------------------------------------------ schedulers
 
-    def _step_schedulers(self) -> list[Any]:
-        """Return the configurations of the schedulers that Lightning moves in each step."""
-        if not self.trainer.lightning_module.automatic_optimization:
-            return []
-        configs = self.trainer.lr_scheduler_configs
-        return [config for config in configs if config.interval == "step" and not config.reduce_on_plateau]
-
-    def _first_position(self) -> int:
-        """Return the position with which a fit begins. An earlier fit may have had another number of machines."""
-        for config in self._step_schedulers():
-            if getattr(config.scheduler, "last_epoch", 0) > 0 and config.frequency == 1:
-                return int(config.scheduler.last_epoch)
-        if self.trainer.max_steps > 0 or self.trainer.max_epochs < 0 or not self._reading.is_sized:
-            return self.step
-        return round(self._own_epochs() * self._reading.epoch_steps)
-
     def _schedule_position(self) -> float:
         own = self.progress()
         assert own is not None
-        return schedules.position_at(self.step, self._calendar, own, self.at_planned_end)
+        return schedules.position_at(self.step, self._calendar, own, self.at_planned_end, self._schedulers.epoch_factor)
 
     def _update_schedulers(self, update: Callable[..., None], interval: str, update_plateau_schedulers: bool) -> None:
         if self._is_shared and interval == "step" and not update_plateau_schedulers:
@@ -329,22 +439,15 @@ class HostedLoop(TrainerLoop):
             update(interval, update_plateau_schedulers)
 
     def _move_schedulers(self) -> None:
-        """Move the schedulers with ``interval="step"`` to the run's position."""
-        module = self.trainer.lightning_module
-        configs = self._step_schedulers()
-        if not configs:
-            return
-        with schedules.out_of_order(), patched(self, _moves_schedulers=True):
-            for position in range(self._position + 1, math.floor(self._schedule_position()) + 1):
-                self._position = position
-                for config in configs:
-                    if position % config.frequency == 0:
-                        module.lr_scheduler_step(config.scheduler, None)
+        # A machine that joins skips steps before it knows the length.
+        if self._has_chosen_length:
+            self._schedulers.move_to(self._schedule_position())
 
     def _move_manual_schedulers(self) -> None:
-        for schedule in self._manual:
-            batches = self._schedule_position() * self._reading.step_batches if self._is_shared else None
-            schedule.after_batch(batches, is_at_edge=self._ends_epoch or self._batches.current.ready == 1)
+        def batches() -> float | None:
+            return self._schedule_position() * self._reading.step_batches if self._is_shared else None
+
+        self._schedulers.after_manual_batch(batches, is_at_edge=self._ends_epoch or self._batches.current.ready == 1)
 
     def _agree_on_decisions(self) -> None:
         if self._decided_at is not None:
@@ -352,7 +455,7 @@ class HostedLoop(TrainerLoop):
             self._decided_at = None
         if self._is_shared:
             self._decisions.adopt(
-                self._calendar, self._validated_until, self._schedule == self._calendar.script.schedule
+                self._calendar, self._validated_until, self._schedulers.hash == self._calendar.script.schedule
             )
 
     # ------------------------------------------------------------------ validations and the end

@@ -25,6 +25,8 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.data.sampler import PartitionSampler
 from lightning_dopt_command import atomic
 
+WHOLE = (0.0, 1.0)
+"""The share of a machine that no other has the data of."""
 NOTE_EVERY = 1.0
 """Seconds between two notes of the place that a rank has reached."""
 
@@ -43,7 +45,7 @@ def order_of(number: int, size: int, shuffle: bool, epoch: int = 0, share: tuple
     pair, backwards = divmod(number, 2)
     # The reversed binary digits give 0, 1/2, 1/4, 3/4, 1/8, and so on.
     start = int(f"{pair:b}"[::-1], 2) * size >> pair.bit_length()
-    if share is not None:
+    if share is not None and share != WHOLE:  # data that count as different may still be the same
         start = round(share[backwards] * size)
     order = ring.roll(-start)
     if backwards:
@@ -129,9 +131,10 @@ class EpochSampler(FirstPassSampler):
         size: The length of the data set.
     """
 
-    share: tuple[float, float] | None = None
-    repeats = 0
+    share_of_epoch: tuple[float, float] | None = None
+    passes_before = 0
     """The passes that this epoch has had before the present one."""
+    has_begun = False
 
     def __init__(self, sampler: Any, number: int, size: int) -> None:
         indices = part_of_rank(sampler, torch.arange(size, device="cpu"))
@@ -142,15 +145,22 @@ class EpochSampler(FirstPassSampler):
 
     @override
     def __iter__(self) -> Iterator[int]:
+        self.has_begun = True
         size = len(self.indices)
-        order = part_of_rank(self._given, order_of(self._number, self._size, self.shuffle, self.epoch, self.share))
-        if self.repeats and self.shuffle:
-            order = self._pass(key(self.epoch, self.repeats))
+        order = part_of_rank(
+            self._given, order_of(self._number, self._size, self.shuffle, self.epoch, self.share_of_epoch)
+        )
+        if self.passes_before and self.shuffle:
+            order = self._pass(key(self.epoch, self.passes_before))
         first_epoch, done = divmod(self.start, size)
-        if self.epoch != first_epoch or self.repeats:
+        if self.epoch != first_epoch or self.passes_before:
             done = 0
         self.order = order[torch.arange(done, done + self.length, device="cpu") % size]
         for count, index in enumerate(self.order.tolist(), done + 1):
             if self.bookmark is not None:
                 self.bookmark.move_to(self.epoch + min(count / size, 1.0))
             yield index
+
+    def samples_of_pass(self, count: int | None = None) -> Tensor:
+        """Return the first samples of the present pass."""
+        return self.order[:count]

@@ -14,7 +14,9 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt_command.store import weights
 from lightning_dopt_command.store.stores import check_url
+from lightning_dopt_command.store.weights import Weight
 
 STORE, SITE, FOLDER = "DOPT_STORE", "DOPT_SITE", LAUNCHER_FOLDER
 """The variables with the address of the run, the name of this machine, and the folder of its launcher."""
@@ -22,6 +24,8 @@ STARTED = "DOPT_STARTED"
 """The variable with the time at which the launcher has started, in seconds since the epoch."""
 ALLOW_CHANGES, LOCAL_FITS = "DOPT_ALLOW_CHANGES", "DOPT_LOCAL_FITS"
 """The variables for the launcher's options ``--allow_changes`` and ``--local_fits``."""
+WEIGHT, LOCKSTEP = "DOPT_WEIGHT", "DOPT_LOCKSTEP"
+"""The variables for the launcher's ``--weight``, and for the host's ``--lockstep``."""
 
 _FOR_THE_MACHINE = frozenset(
     {
@@ -59,6 +63,19 @@ def is_launched() -> bool:
     return folder() is not None
 
 
+def is_lockstep() -> bool:
+    """Return whether the host has asked for fixed ranks, also with ``slow_link``."""
+    return is_launched() and bool(os.environ.get(LOCKSTEP))
+
+
+def weight() -> Weight:
+    """Return the launcher's ``--weight``."""
+    given = os.environ.get(WEIGHT)
+    if not given:
+        return None
+    return weights.parse(given, f"{WEIGHT}=")
+
+
 def started_at() -> float:
     """Return the time from which this machine has wanted to train: the start of its launcher, or else now."""
     return float(os.environ.get(STARTED) or time.time())
@@ -77,6 +94,8 @@ def store_url(owner: str, url: str | Path | None) -> str:
     Raises:
         ValueError: there is no valid address, or ``url`` names another run than the launcher's.
     """
+    if is_lockstep():
+        raise RefusalError(f'{owner}: has no fixed ranks, which `dopt host --lockstep` asks for; use "slow_link"')
     if url is None:
         return check_url(os.environ.get(STORE), owner)
     given = check_url(url, owner)

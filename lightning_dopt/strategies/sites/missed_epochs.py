@@ -7,6 +7,7 @@ from typing import Any
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
 from lightning_dopt.strategies.sites import _private_epochs as private
+from lightning_dopt.strategies.sites.decisions import schedulers_of
 from lightning_dopt.strategies.sites.schedules import out_of_order
 
 
@@ -25,7 +26,7 @@ def pass_epochs(trainer: Any, until: int) -> None:
                 private.call_hook(trainer, owner, "on_train_epoch_start")
         # Lightning steps these schedulers within the last batch.
         if not (has_begun and trainer.is_last_batch):
-            with out_of_order():
+            with out_of_order(schedulers_of(trainer)):
                 trainer.fit_loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         for owner in owners:
             _end_epoch(trainer, owner)
@@ -34,7 +35,7 @@ def pass_epochs(trainer: Any, until: int) -> None:
 
 def _end_epoch(trainer: Any, owner: Any) -> None:
     try:
-        with out_of_order():
+        with out_of_order(schedulers_of(trainer)):
             private.call_hook(trainer, owner, "on_train_epoch_end")
     except Exception as error:  # such a hook often averages over the epoch's batches
         if isinstance(error, Refusal):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -12,6 +13,8 @@ from lightning_dopt_command.store.calendar import Calendar, LoopReport
 
 NOTABLE = 0.2
 """A change of the run's length by this share is announced."""
+LASTING_SECONDS, LASTING_SHARE = 300.0, 0.1
+"""A change is announced once it has lasted for so long, or for this share of the run's steps."""
 
 
 class SiteLoop(Loop, Protocol):
@@ -29,29 +32,39 @@ class SiteLoop(Loop, Protocol):
 
 @dataclass
 class LengthNotice:
-    """Says what an epoch is and how many steps the run has, at the start and when machines come or go."""
+    """Says what an epoch is and how many steps the run has, at the start and after a change that lasts."""
 
-    _counts: tuple[int, int] | None = None
-    _last_step: float = math.inf
+    _said: float | None = None
+    """The last step that it has announced."""
+    _changed: tuple[int, float] | None = None
+    """The step and the time since which the run has had another length."""
 
     def update(self, calendar: Calendar, own: LoopReport) -> None:
         """Print a line if there is news."""
         if calendar.ended:
             return
-        is_first = self._counts is None
-        if is_first and calendar.script.limits not in ("", own.limits):
+        if self._said is None and calendar.script.limits not in ("", own.limits):
             rank_zero_warn(
                 f"This machine trains with {own.limits}, but the run ends with {calendar.script.limits}, so their schedules "
                 "may differ; give all machines the same limits"
             )
-        machines = sum(reader.is_present for reader in calendar.readers.values())
-        counts = machines, len(calendar.read)
-        last_step = calendar.last_step()
-        has_moved = not math.isclose(last_step, self._last_step, rel_tol=NOTABLE)
-        if is_first or has_moved or (counts != self._counts and last_step != self._last_step):
-            self._counts = counts
-            self._last_step = last_step
+        if self._said is None or self._has_changed_for_good(calendar, own):
+            self._said = calendar.last_step()
+            self._changed = None
+            machines = sum(reader.is_present for reader in calendar.readers.values())
             rank_zero_info(f"{_epoch_in_words(calendar, machines)}{_length_in_words(calendar)}")
+
+    def _has_changed_for_good(self, calendar: Calendar, own: LoopReport) -> bool:
+        assert self._said is not None
+        last_step = calendar.last_step()
+        # With new data in each epoch, the length is a new guess each time.
+        if math.isclose(last_step, self._said, rel_tol=NOTABLE) or own.epoch_end:
+            self._changed = None
+            return False
+        if math.isinf(self._said):
+            return True
+        step, since = self._changed = self._changed or (calendar.step, time.monotonic())
+        return calendar.step - step >= LASTING_SHARE * last_step or time.monotonic() - since >= LASTING_SECONDS
 
 
 def _epoch_in_words(calendar: Calendar, machines: int) -> str:
@@ -76,4 +89,4 @@ def _length_in_words(calendar: Calendar) -> str:
         return f"The run's last step is not known yet ({limits})."
     if last_step == calendar.script.max_steps:
         return f"The run has {last_step:,.0f} steps."
-    return f"The run has {last_step:,.0f} steps ({limits}), and learning-rate schedulers are fitted to that length."
+    return f"The run has {last_step:,.0f} steps ({limits})."

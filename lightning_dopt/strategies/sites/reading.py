@@ -16,7 +16,7 @@ class PassCounter:
         self._trainer = trainer
         self.passes = 0.0
         self._stream_length = math.inf
-        self._batches_of_pass = 0
+        self.batches_of_pass = 0
         self._batches = 0
         self._steps = 0
         self.begin_pass()
@@ -24,7 +24,7 @@ class PassCounter:
     def begin_pass(self) -> None:
         """Measure the loaders, which may be new in each epoch."""
         trainer = self._trainer
-        self._batches_of_pass = 0
+        self.batches_of_pass = 0
         self._steps_of_pass = 0
         self._limited = self._length = private.batches_of_a_pass(trainer)
         self._limit = math.inf
@@ -36,13 +36,13 @@ class PassCounter:
     def count_batch(self, steps: int) -> None:
         """Count a batch with so many optimizer steps."""
         self._batches += 1
-        self._batches_of_pass += 1
+        self.batches_of_pass += 1
         self._steps += steps
         self._steps_of_pass += steps
         self.passes += 1 / self._pass_batches
         if math.isinf(self._length) and loops.exhausted(self._trainer):
-            self.passes += 1 - self._batches_of_pass / self._stream_length
-            self._stream_length = self._batches_of_pass
+            self.passes += 1 - self.batches_of_pass / self._stream_length
+            self._stream_length = self.batches_of_pass
 
     @property
     def _pass_batches(self) -> float:
@@ -71,7 +71,7 @@ class PassCounter:
             return float(trainer.accumulate_grad_batches)
         if self._steps:
             return self._batches / self._steps
-        return 1 / len(trainer.optimizers)
+        return 1 / max(len(trainer.optimizers), 1)
 
     def _in_steps(self, batches: float) -> float:
         if math.isinf(batches):

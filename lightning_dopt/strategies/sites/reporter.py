@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
+from lightning_dopt.sites.outcome.verdict import Verdict
 from lightning_dopt.sites.site import Site
 from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import readings
@@ -52,6 +53,8 @@ class Reporter:
     waits = False
     """Whether the thread that trains waits for a round."""
     validates = False
+    verdict: Verdict | None = None
+    """The figures of the self-check, which change in the event loop."""
     _writing: asyncio.Future[None]
 
     def __init__(self, site: Site, devices: str, gradient_bytes: int) -> None:
@@ -173,6 +176,10 @@ class Reporter:
         site = self._site
         now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
         now |= {"steps": self._steps, "idle": self._idleness.seconds}
+        if (verdict := self.verdict) is not None:
+            now |= {"coverage": verdict.coverage, "same_batches": verdict.same_batches, "leaked": verdict.leaked}
+            now |= {"last_learning_rate": verdict.learning_rate, "unequal_tensors": verdict.unequal}
+            now["findings"] = " ".join(verdict.findings)
         if site.layout.fitted:
             now["bits"] = site.layout.setting_after(site.head).bits
         if self._store.served() is None:  # the host reaches its store without a link

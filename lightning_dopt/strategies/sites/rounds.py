@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, TypedDict, TypeVar
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
@@ -21,7 +22,7 @@ from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
-from lightning_dopt.sites import joining
+from lightning_dopt.sites import gathering, joining
 from lightning_dopt.sites.joining import RunEntry
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
@@ -32,13 +33,16 @@ from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
 from lightning_dopt.strategies.sites import hosted, rewound
 from lightning_dopt.strategies.sites.accounting import StoreAccount, metrics_of
+from lightning_dopt.strategies.sites.assigned import AssignedBuffers
 from lightning_dopt.strategies.sites.batches import BatchSums
 from lightning_dopt.strategies.sites.constants import constants
+from lightning_dopt.strategies.sites.identity import DataNames
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.loaders import SiteLoaders
 from lightning_dopt.strategies.sites.position import LengthNotice, SiteLoop
 from lightning_dopt.strategies.sites.rates import scheduled_share
 from lightning_dopt.strategies.sites.reporter import Reporter, devices_in_words
+from lightning_dopt.strategies.sites.self_check import SelfCheck
 from lightning_dopt.strategies.sites.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.sites.tensors import SiteTensors
 from lightning_dopt.strategies.sites.traits import attach_traits
@@ -94,8 +98,11 @@ class SiteRounds:
     """The protocol of this site; on rank 0 only."""
     reporter: Reporter | None = None
     """On rank 0 only, once the site has joined with something to train."""
+    self_check: SelfCheck | None = None
+    """``None`` without a launcher, and in runs of earlier releases."""
     loaders: SiteLoaders
     tensors: SiteTensors
+    assigned: AssignedBuffers
     whole: WholeModel | None = None
     """``None`` in runs of earlier releases, which share only the weights that are trained from the start."""
     writes: SiteWrites
@@ -105,6 +112,10 @@ class SiteRounds:
     """Names the present validation alike on all machines, and grows; ``None`` if only this machine validates now."""
     has_calendar = False
     """See :attr:`RunEntry.has_calendar`."""
+    format: int
+    """The format of the run."""
+    key: str
+    """See :attr:`RunEntry.key`."""
     last_step = math.inf
     """The step at which the run's calendar ends, unless the run is stopped earlier."""
     has_last_model = False
@@ -120,7 +131,8 @@ class SiteRounds:
         self.loop = loop
         self.plan = plan
         self.leader = leader
-        self._run: Any = run
+        self.run: Any = run
+        """Runs a coroutine on rank 0, and returns its result on all ranks."""
         self._store: Store | None = None
         self.active = False
         """Whether the site has joined, and has not finished."""
@@ -151,23 +163,31 @@ class SiteRounds:
             ValueError: the address, the secret or the plan is wrong.
         """
 
-        async def enter() -> tuple[int, int | None, bool]:
+        async def enter() -> tuple[int, int | None, bool, int, str]:
             store = self._store = open_store(url, store_options)
             self.entry = await joining.enter(store, options, self.plan, rank_zero_warn, say=rank_zero_info)
-            return self.entry.number, self.entry.defaults, self.entry.has_calendar
+            return self.entry.number, self.entry.defaults, self.entry.has_calendar, self.entry.format, self.entry.key
 
-        number, version, self.has_calendar = self._run(enter)
+        number, version, self.has_calendar, self.format, self.key = self.run(enter)
         if version is not None:
             given = self.plan
             self.plan = defaults.of_format(version, given)
             if self.leader.leads:
                 defaults.say_continues(self.plan, given)
-        self.loaders = SiteLoaders(number, options.shares, options.folder)
+        # Earlier runs without a calendar have no use for the names of data.
+        reads = self.leader.leads and (self.has_calendar or self.format >= 4)
+        self.loaders = SiteLoaders(
+            number, options.shares, options.folder, DataNames(self.key, reads, self.leader.total)
+        )
+        self.loaders.divides_any_order = self.format >= 4
+        own_seed = torch.initial_seed() % 2**62
+        if self.leader.tell(own_seed) != [own_seed]:
+            self.loaders.seed_of_rank = dist.get_rank()
         return bool(version == 3)
 
     def is_undone(self, checkpoint: Any) -> bool:
         """Return whether ``dopt rewind`` has come after a checkpoint, which then must not be resumed. Collective."""
-        return bool(self._run(lambda: rewound.is_undone(self.entry, checkpoint)))
+        return bool(self.run(lambda: rewound.is_undone(self.entry, checkpoint)))
 
     def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None], ledger: Ledger) -> None:
         """Load the run's model, or start the run from the module's, and move the loop to the run's step.
@@ -184,6 +204,7 @@ class SiteRounds:
         leader = self.leader
         self._account = StoreAccount(ledger)
         self.tensors = leader.tensors = tensors = site_tensors(loop, saved or {})
+        self.assigned = AssignedBuffers(leader, (saved or {}).get("assigned", ()))
         layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
         self.follow_optimizers()
         end, estimate = loop.ends()
@@ -192,15 +213,14 @@ class SiteRounds:
         self._rates = start.rates
         if saved:
             self._validation.takes_own = saved.get("validates_own", False)
+        progress = loop.progress() if self.has_calendar else None
         if self.entry is not None:
-            progress = loop.progress() if self.has_calendar else None
-            self.site = Site(self.entry, layout, leader, end, estimate, progress, self._started_at)
-        self._run(lambda: start.restore_live(self.site))
+            self.site = Site(self.entry, layout, self.assigned, end, estimate, progress, self._started_at)
+        self.run(lambda: start.restore_live(self.site))
         present = tensors.present()
         trained = {name: present[name] for name in tensors.parameters}
         self.writes = SiteWrites(trained.values())
-        (self._run_format,) = leader.tell(0 if self.entry is None else self.entry.format)
-        self.traits = attach_traits(layout, loop, trained, first_edition=self._run_format < 3)
+        self.traits = attach_traits(layout, loop, trained, first_edition=self.format < 3)
         self.variates = variates_of(self.traits)
         if self.variates is not None and leader.leads:
             self.site.variates = SiteVariates(self.variates, self.site.client)
@@ -208,11 +228,14 @@ class SiteRounds:
         self._share_whole_model(saved or {})
 
         async def join() -> tuple[JoinedRun, _SyncState]:
+            if self.has_calendar:
+                await gathering.announce_length(self.site.entry, progress)
             run = await start.join(self.site)
+            self.site.member.ranks = dist.get_world_size()
             return run, self._state()
 
         with self._copies.following():
-            run, state = self._run(join)
+            run, state = self.run(join)
         self.writes.synced()
         if self.whole is not None:
             self.whole.joined()
@@ -223,12 +246,14 @@ class SiteRounds:
             self._store_constants()
         start.seed(run, self.loaders, reseed)
         self._follow(state)
+        if self.has_calendar and self.format >= 4:
+            self.self_check = SelfCheck(leader, self.site if leader.leads else None, self.key)
         self._start_reporter()
 
     def _share_whole_model(self, saved: Mapping[str, Any]) -> None:
-        if self._run_format < 3:
+        if self.format < 3:
             return
-        self.whole = WholeModel(self.loop, self.leader, self._run, self._frozen, saved)
+        self.whole = WholeModel(self.loop, self.leader, self.run, self._frozen, self.assigned, saved)
         if self.leader.leads:
             self.whole.connect(self.site)
 
@@ -241,7 +266,7 @@ class SiteRounds:
         self.writes.watch(trained.values())
         if self.traits is not None and self.leader.leads:
             self.traits.close()
-            self.traits = attach_traits(self.site.layout, self.loop, trained, first_edition=self._run_format < 3)
+            self.traits = attach_traits(self.site.layout, self.loop, trained, first_edition=self.format < 3)
 
     def _start_reporter(self) -> None:
         if self.leader.background is None or self.site.ended:
@@ -251,6 +276,8 @@ class SiteRounds:
         devices = devices_in_words(trained[0].device, dist.get_world_size())
         gradient_bytes = sum(parameter.numel() * parameter.element_size() for parameter in trained)
         self.reporter = Reporter(self.site, devices, gradient_bytes)
+        if self.self_check is not None and self.self_check.exchange is not None:
+            self.reporter.verdict = self.self_check.exchange.verdict
         self.leader.background.run(self.reporter.start())
 
     def follow_optimizers(self) -> None:
@@ -263,7 +290,7 @@ class SiteRounds:
 
     def _store_constants(self) -> None:
         blob, groups = constants(self.loop, self.tensors, in_groups=self.whole is not None)
-        self._run(lambda: self.site.store_constants(blob, groups))
+        self.run(lambda: self.site.store_constants(blob, groups))
 
     # ------------------------------------------------------------------ steps
 
@@ -272,6 +299,7 @@ class SiteRounds:
         if self._planned_step == self.loop.step:
             return
         self._may_skip = may_skip
+        self.assigned.before_step()
         if self.whole is not None:
             self.whole.before_step()
         skips = 0
@@ -283,6 +311,15 @@ class SiteRounds:
         skips, self._next_sync = self.leader.tell(skips, next_sync)
         self._jump(skips)
         self._planned_step = self.loop.step
+        if self.self_check is not None:
+            self.self_check.before_step(self.loop.optimizers)
+
+    def find(self, kind: str, line: str) -> None:
+        """Warn of something that makes the run's result doubtful, on all machines if the run checks itself."""
+        if self.self_check is None:
+            rank_zero_warn(line)
+        else:
+            self.self_check.find(kind, line)
 
     def add_samples(self, count: Tensor | float, length: int = 0) -> None:
         """Add a batch to the site's weight; see :func:`~.batches.count_of`. ``length`` is its number of samples, if known."""
@@ -327,9 +364,10 @@ class SiteRounds:
 
     def _after_first_step(self) -> None:
         self._has_stepped = True
+        self.assigned.look()
         (written,) = self.leader.total(self.writes.found())
         with self._copies.following():
-            self._run(lambda: self.site.after_first_step(bool(written), self._sees_updates))
+            self.run(lambda: self.site.after_first_step(bool(written), self._sees_updates))
         self.writes.synced()
 
     def _count_steps(self) -> int:
@@ -359,6 +397,7 @@ class SiteRounds:
     def _sync(self, on_leader: Callable[[], Coroutine[Any, Any, _SyncState]]) -> None:
         """Hand the work since the last sync to the protocol, wait for it, and follow its result. Collective."""
         self.tensors.check(may_freeze=self.whole is not None)
+        self.assigned.look()
         if self.whole is not None:
             self.whole.before_sync()
         # Writes of the user's code are looked for before the sync, which writes weights itself.
@@ -368,7 +407,7 @@ class SiteRounds:
             self.reporter.waits = True
         began = time.perf_counter()
         with phase("wait"), self._copies.following():
-            state = self._run(on_leader)
+            state = self.run(on_leader)
         self.writes.synced()
         self._account.count_wait(time.perf_counter() - began)
         if self.reporter is not None:
@@ -388,6 +427,7 @@ class SiteRounds:
             return
         if self.has_calendar and (progress := self.loop.progress()) is not None:
             self.site.report(progress, self._may_skip)
+        self.site.member.data = self.loaders.name
         self.site.member.rate = scheduled_share(self.loop.optimizers)
         if written:
             self.site.overwritten()
@@ -448,7 +488,8 @@ class SiteRounds:
     # ------------------------------------------------------------------ the run's model
 
     def anchors(self) -> dict[str, Tensor]:
-        """Return the run's model on rank 0, which makes room for a copy of it."""
+        """Return the run's model on rank 0, which makes room for a copy of it. Collective."""
+        self.assigned.look()
         if not self.leader.leads:
             return {}
         self.site.make_room()
@@ -460,6 +501,7 @@ class SiteRounds:
             self.reporter.validates = True
         if not self.active or self.tensors.shown:
             return
+        self.assigned.leave_steps()
         self._validation.begin(self.loop.step)
         if not self._validation.takes_own:
             self.show()
@@ -478,7 +520,10 @@ class SiteRounds:
         """Continue with the site's own weights, or with those that the user's code has written."""
         if self.reporter is not None:
             self.reporter.validates = False
-        if self.active and self.tensors.hide():
+        if not self.active:
+            return
+        self.assigned.look()
+        if self.tensors.hide():
             self.writes.continue_from_mark()
 
     def own_state(self, collective: bool, copies: bool = True) -> dict[str, Any]:
@@ -491,12 +536,14 @@ class SiteRounds:
             own = await self.site.state_dict(copies, copies_live=self.tensors.shown)
 
         if collective and self.active:
+            self.assigned.look()
             self._report_work()
             with self.tensors.own_weights():
-                self._run(read)
+                self.run(read)
         return {
             **self._frozen.state_dict(),
             "toggled": toggled(self.tensors),
+            "assigned": self.assigned.names,
             "run": self._joined_run["creator"],
             "number": self.loaders.number,
             "began": self.loaders.began,
@@ -521,7 +568,7 @@ class SiteRounds:
         if not self.active:
             return
         self._count_steps()
-        if self._run(self._lacks_constants):
+        if self.run(self._lacks_constants):
             self._store_constants()
         self._sync(self._finish_site)
         self.active = False
@@ -532,10 +579,18 @@ class SiteRounds:
         else:
             self.whole.finished()
 
-    def after_last_hooks(self) -> None:
-        """Agree on the weights that hooks have written after :meth:`finish`, such as an average over time."""
-        if self.whole is not None and not self.active:
-            self.whole.after_last_hooks()
+    def after_last_hooks(self, all_have_written: bool = False) -> None:
+        """Agree on the weights that hooks have written after :meth:`finish`, and compare the result with the other machines'.
+
+        Args:
+            all_have_written: Whether the machines may have loaded different weights, although this one's are unchanged.
+        """
+        if self.active:
+            return
+        if self.whole is not None:
+            self.whole.after_last_hooks(all_have_written)
+        if self.self_check is not None:
+            self.self_check.finish(self.loop.module, self.run)
 
     async def _lacks_constants(self) -> bool:
         return not self._joined_run["stores_constants"] and await self.site.lacks_constants()
@@ -557,6 +612,8 @@ class SiteRounds:
             self.variates.close()
         if self.whole is not None:
             self.whole.unfrozen.close()
+        if self.self_check is not None:
+            self.self_check.close()
         was_interrupted = self.active
         self.active = False
         store, self._store = self._store, None

@@ -20,6 +20,8 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from lightning_dopt.strategies.sites.datasets import keyed_hash
+
 Description = dict[str, dict[str, str]]
 """Values as text, by their kind and name."""
 
@@ -34,15 +36,43 @@ _MAY_DIFFER = re.compile(
     )(_|$)|^(epochs|steps|batch|token)$""",
     re.VERBOSE | re.IGNORECASE,
 )
-"""Names of places, of the hardware, of the length and the logs of a run, and of secrets, which must not be stored."""
+"""Names of places, of the hardware, of the length and the logs of a run, and of secrets. A difference in them is only mentioned."""
+_HIDDEN = "#"
+"""Begins the hash that stands for a text."""
 _PATH = re.compile(r"[/~]|\.\.?/|\w+://")
 _LONGEST = 60
 _DEPTH = 6
 
 
-def describe(module: nn.Module, optimizers: Sequence[Optimizer], datamodule: object = None) -> Description:
-    """Return what defines the training, without what may differ between machines and starts."""
-    return {**of_module(module), "optimizer": _of_optimizers(optimizers), "data": _shared_hyperparameters(datamodule)}
+def describe(
+    module: nn.Module, optimizers: Sequence[Optimizer], datamodule: object = None, key: str = ""
+) -> Description:
+    """Return what defines the training, for the store.
+
+    Args:
+        module: The module.
+        optimizers: Its optimizers.
+        datamodule: Its data module, if any.
+        key: The run's key. With it the description has all hyperparameters but paths, and only hashes of their texts, any of
+            which may be a secret. Runs of earlier releases have none, and leave out the names that seem to differ anyway.
+    """
+    description = {
+        **of_module(module),
+        "optimizer": _of_optimizers(optimizers),
+        "data": _shared_hyperparameters(datamodule),
+    }
+    if not key:
+        return description
+    return description | {"hyperparameters": _hidden(module, key), "data": _hidden(datamodule, key)}
+
+
+def _hidden(owner: object, key: str) -> dict[str, str]:
+    described = {}
+    for name, value in hyperparameters(owner).items():
+        has_text = any(isinstance(part, str) for part in (value if isinstance(value, list) else [value]))
+        if not _is_path(value):
+            described[name] = f"{_HIDDEN}{keyed_hash(key, (name, value))}" if has_text else _as_text(value)
+    return described
 
 
 def of_module(module: nn.Module) -> Description:
@@ -61,11 +91,30 @@ def changed_settings(run: Description, own: Description, with_data: bool) -> lis
     if with_data:
         labels["data"] = "the data module's"
     return [
-        f"{label} {name} is {value} here and {run[kind][name]} in the run"
+        f"{label} {name} {_difference(own[kind][name], run[kind][name])}"
         for kind, label in labels.items()
-        for name, value in own[kind].items()
-        if run[kind].get(name, value) != value
+        for name in _differing(run[kind], own[kind])
+        if kind == "optimizer" or not _may_differ(name)
     ]
+
+
+def changed_as_usual(run: Description, own: Description) -> list[str]:
+    """Name the module's hyperparameters that differ, and that by their names only seem to describe a machine or a start."""
+    return list(filter(_may_differ, _differing(run["hyperparameters"], own["hyperparameters"])))
+
+
+def _differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
+    return [name for name, value in own.items() if run.get(name, value) != value]
+
+
+def _difference(own: str, run: str) -> str:
+    if own.startswith(_HIDDEN) or run.startswith(_HIDDEN):
+        return "differs from the run's"
+    return f"is {own} here and {run} in the run"
+
+
+def _may_differ(name: str) -> bool:
+    return any(map(_MAY_DIFFER.search, name.split(".")))
 
 
 def changed_code(run: Description, own: Description) -> list[str]:
@@ -94,7 +143,7 @@ def plain_values(configuration: object) -> dict[str, Any]:
 def _shared_hyperparameters(owner: object) -> dict[str, str]:
     shared = {}
     for name, value in hyperparameters(owner).items():
-        if not any(map(_MAY_DIFFER.search, name.split("."))) and not _is_path(value):
+        if not _may_differ(name) and not _is_path(value):
             shared[name] = _as_text(value)
     return shared
 

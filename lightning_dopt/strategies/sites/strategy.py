@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
 import torch
+from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt import plans
@@ -124,6 +125,7 @@ class AtSite(BaseStrategy):
         closer: str | None = None,
         averaging: Averaging = "auto",
         pace: bool = True,
+        weight: float | Literal["samples"] | None = None,
         store_options: Mapping[str, Any] | None = None,
         sharding: Mapping[str, Any] | None = None,
         timeout: timedelta | float = timedelta(minutes=30),
@@ -145,8 +147,20 @@ class AtSite(BaseStrategy):
         seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
         if name is None:
             name = hosted.site_name()
+        if weight is None:
+            weight = hosted.weight()
         self.site_options = SiteOptions(
-            name, min_sites, quorum, grace, shares, closer, averaging, pace, seconds, folder=hosted.folder()
+            name,
+            min_sites,
+            quorum,
+            grace,
+            shares,
+            closer,
+            averaging,
+            pace,
+            seconds,
+            folder=hosted.folder(),
+            weight=weight,
         )
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
@@ -209,6 +223,8 @@ class AtSite(BaseStrategy):
         self.site_number = rounds.loaders.number
         rounds.loaders.shares_epochs = rounds.has_calendar
         self._undo_watch = rounds.loaders.watch(trainer)
+        if rounds.has_calendar:
+            loop.enter(rounds, lambda: self._resume.loop or {})
         if options.folder is not None:
             self._restart = RestartCheckpoint(options.folder / "restart" / "checkpoint", trainer, rounds)
             self._best = BestScores(options.folder / "restart")
@@ -269,6 +285,20 @@ class AtSite(BaseStrategy):
         return super().process_dataloader(dataloader)
 
     @override
+    def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
+        """Let the self-check see the batch while it is in CPU memory."""
+        if self._callback is not None:
+            self._callback.loop.observe(batch)
+        return super().batch_to_device(batch, device, dataloader_idx)
+
+    @override
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        """Gather from the ranks of this machine. In training, where that leaves other machines out, say so."""
+        if self._callback is not None and self._trainer.training:
+            self._callback.loop.note_gather()
+        return super().all_gather(tensor, group, sync_grads)
+
+    @override
     def _start_training(self) -> None:
         """Join with the module as checkpoints and the user's hooks have left it."""
         super()._start_training()
@@ -277,9 +307,12 @@ class AtSite(BaseStrategy):
             self._begin_trial()
             return
         saved, self._resume.loaded = self._resume.loaded, None
-        if self._callback is not None and self._rounds.has_calendar:
-            self._callback.loop.start(self._rounds, self._resume.loop or {})
+        assert self._callback is not None
+        if self._rounds.has_calendar:
+            self._callback.loop.start()
         self._rounds.join(saved, self._resume.reseed, self.ledger)
+        if self._rounds.has_calendar:
+            self._callback.loop.joined()
         if self._best is not None:
             self._best.restore(self._trainer, self._rounds.loaders.run)
 
@@ -466,8 +499,9 @@ class SiteStrategy(AtSite, ReplicaStrategy):
 
     A site is an ordinary Lightning job. The first one creates the run; others join and leave at any time, with any number of ranks
     and any speed. ``max_steps`` and ``global_step`` count the steps of the run, so a site that joins or is slow skips some.
-    Validation, checkpoints and the result of ``fit`` are the run's model after the last round. A site's weight follows its samples,
-    or what the module's ``loss_count(batch)`` returns. With ``DOPT_SECRET`` in the environment every object is encrypted.
+    Validation, checkpoints and the result of ``fit`` are the run's model after the last round. Sites with the same data count by
+    their samples, or by what the module's ``loss_count(batch)`` returns.
+    With ``DOPT_SECRET`` in the environment every object is encrypted.
     Module and data module may have a method ``shared_facts()`` that returns JSON values by name, such as the classes. A site
     with other values than the run's first is refused. The weights that the module's ``pretrained_weights()`` returns by name, or
     else those of its pretrained models of ``transformers``, are not uploaded at the start.
@@ -488,6 +522,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: each averages some pieces for the others, so that
             its traffic does not grow with the number of sites. ``"auto"`` takes the faster.
         pace: Whether a slow site skips steps, so that rounds do not wait for it, and a site that is cut off trains alone.
+        weight: How much this site's data count if others have different data; ``None`` reads ``DOPT_WEIGHT``, or takes the number
+            of its ranks, as DDP does. ``"samples"`` on all sites says that their data are random parts of one data set.
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.
         sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.

@@ -88,6 +88,10 @@ class SiteTensors:
         """This rank's own weights, while the module has those of :meth:`show`."""
         self._shown: list[int] = []
         """The hashes of the shown parameters."""
+        self._shown_buffers: dict[str, int] = {}
+        self.assigned: set[str] = set()
+        """The buffers that :meth:`show` leaves as they are; see :mod:`.assigned`."""
+        self.after_write: Callable[[Collection[str]], None] = lambda names: None
         self._values: Mapping[str, Tensor] = {}
         self.check_host(self.parameters)
 
@@ -203,6 +207,7 @@ class SiteTensors:
                 dist.broadcast(sent.view(-1).view(torch.uint8), 0)
                 outside.count_broadcast(sent.nbytes, 0)
             part.copy_(sent)
+        self.after_write(names)
 
     # ------------------------------------------------------------------ other weights for a while
 
@@ -214,9 +219,11 @@ class SiteTensors:
     def show(self, values: Mapping[str, Tensor]) -> None:
         """Put ``values`` of rank 0 into the module until :meth:`hide`. The site's own weights wait in CPU memory."""
         present = self.present()
-        self._own = {name: local(present[name]).to("cpu", copy=True) for name in self.names}
-        self.write(self.names, values)
+        names = [name for name in self.names if name not in self.assigned]
+        self._own = {name: local(present[name]).to("cpu", copy=True) for name in names}
+        self.write(names, values)
         self._shown = self._digests()
+        self._shown_buffers = self._digests_of_buffers()
         self._values = values
 
     def hide(self, agree: bool = True) -> bool:
@@ -233,8 +240,11 @@ class SiteTensors:
         present = self.present()
         self._values = {}
         if not written:
+            now = self._digests_of_buffers()
             for name, values in own.items():
-                local(present[name]).copy_(values)
+                if now.get(name) == self._shown_buffers.get(name):  # what the user's code has put into a buffer stays
+                    local(present[name]).copy_(values)
+        self.after_write(self.buffers)
         return written
 
     def _differs(self) -> bool:
@@ -250,6 +260,10 @@ class SiteTensors:
     def _digests(self) -> list[int]:
         present = self.present()
         return digests(local(present[name]) for name in self.parameters)
+
+    def _digests_of_buffers(self) -> dict[str, int]:
+        present = self.present()
+        return dict(zip(self.buffers, digests(local(present[name]) for name in self.buffers), strict=True))
 
     @contextmanager
     def own_weights(self) -> Iterator[None]:

@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.options import OWNER
+from lightning_dopt.strategies.sites.assigned import AssignedBuffers
 from lightning_dopt.strategies.sites.averages import original_name
 from lightning_dopt.strategies.sites.frozen import FrozenWeights, hash_of
 from lightning_dopt.strategies.sites.leader import Leader
@@ -23,17 +24,21 @@ class ModuleUntrained:
     Args:
         leader: Reads and writes the tensors on all ranks.
         frozen: The hashes of the frozen weights.
+        assigned: The buffers that the rounds leave out.
         saved: The site's state in the checkpoint, if training is resumed.
     """
 
-    def __init__(self, leader: Leader, frozen: FrozenWeights, saved: Mapping[str, Any]) -> None:
+    def __init__(
+        self, leader: Leader, frozen: FrozenWeights, assigned: AssignedBuffers, saved: Mapping[str, Any]
+    ) -> None:
         self._leader = leader
+        self._assigned = assigned
         self._tensors = tensors = leader.tensors
         present = tensors.with_averages()
         trained = set(tensors.names)
         self._names = [name for name, tensor in present.items() if name not in trained and is_plain(tensor)]
         self._at_start = {name: present[name] for name in self._names}
-        self.nbytes = sum(local(present[name]).nbytes for name in self._names)
+        self.nbytes = assigned.nbytes + sum(local(present[name]).nbytes for name in self._names)
 
         self.has_averages = any(map(original_name, self._names))
 
@@ -45,6 +50,7 @@ class ModuleUntrained:
 
         self._run = saved.get("run")
         self._restored = set(self._names).difference(frozen.names, self.optional).union(saved.get("moved", ()))
+        self._restored.update(assigned.names)
         self._changed: set[str] = set()
         self._checksums: dict[str, int] = {}
         """The checksums of the tensors that still have their first values."""
@@ -80,6 +86,7 @@ class ModuleUntrained:
                     f"{OWNER}: {name!r} has the shape {list(value.shape)} in the run and {list(own.shape)} here; use the same "
                     "model on all machines, and do not resize its buffers"
                 )
+        self._assigned.add(fitting)
         await self._leader.write(fitting)
 
     async def begin(self, changed: Collection[str], taken: Mapping[str, Tensor]) -> None:
@@ -108,7 +115,8 @@ class ModuleUntrained:
         present = self._tensors.with_averages()
         names = [name for name in self._names if name in self._changed and name in present and name not in without]
         # The average of a constant changes only by rounding.
-        return [name for name in names if original_name(name) not in self._checksums]
+        names = [name for name in names if original_name(name) not in self._checksums]
+        return names + self._assigned.names
 
     def _checksums_of(self, names: Iterable[str]) -> dict[str, int]:
         present = self._tensors.with_averages()

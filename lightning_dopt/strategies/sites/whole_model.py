@@ -8,6 +8,7 @@ from typing import Any
 from lightning_dopt.sites import states
 from lightning_dopt.sites.site import Site
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
+from lightning_dopt.strategies.sites.assigned import AssignedBuffers
 from lightning_dopt.strategies.sites.frozen import FrozenWeights
 from lightning_dopt.strategies.sites.leader import Leader
 from lightning_dopt.strategies.sites.tensors import SiteTensors
@@ -44,6 +45,7 @@ class WholeModel:
         leader: Runs the protocol on rank 0.
         run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
         frozen: The hashes of the frozen weights.
+        assigned: The buffers that the rounds leave out.
         saved: The site's state in the checkpoint, if training is resumed.
     """
 
@@ -51,13 +53,19 @@ class WholeModel:
     """On rank 0 only."""
 
     def __init__(
-        self, loop: Loop, leader: Leader, run: Callable[..., Any], frozen: FrozenWeights, saved: Mapping[str, Any]
+        self,
+        loop: Loop,
+        leader: Leader,
+        run: Callable[..., Any],
+        frozen: FrozenWeights,
+        assigned: AssignedBuffers,
+        saved: Mapping[str, Any],
     ) -> None:
         self._loop = loop
         self._leader = leader
         self._tensors = leader.tensors
         self._run = run
-        self.untrained = ModuleUntrained(leader, frozen, saved)
+        self.untrained = ModuleUntrained(leader, frozen, assigned, saved)
         self.unfrozen = UnfrozenWeights(self._tensors)
         self._has_begun = False
         self._has_ended = False
@@ -111,13 +119,15 @@ class WholeModel:
         if self._leader.leads:
             self.untrained.mark_final()
 
-    def after_last_hooks(self) -> None:
+    def after_last_hooks(self, all_have_written: bool) -> None:
         """Agree on the weights that hooks have written since the last round, and store them for an export."""
 
         async def agree() -> None:
-            if not self.site.agrees_on_result:
-                return
-            names = await self._leader.call(self.untrained.written_since_final)
+            names = []
+            if all_have_written:
+                names = self._tensors.names
+            elif self.site.agrees_on_result:
+                names = await self._leader.call(self.untrained.written_since_final)
             if names:
                 await self.site.agree_on(states.RESULT, await self._leader.read(names))
 

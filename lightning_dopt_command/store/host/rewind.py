@@ -21,7 +21,7 @@ from lightning_dopt_command.store.host import locks
 from lightning_dopt_command.store.host.objects import OBJECTS, REWOUND, begin_history
 
 BEFORE = "before-rewind"
-_UP_TO_STEP = ("snapshots", "parts", log.STATES, log.STATE_PARTS, log.CALENDARS)
+_UP_TO_STEP = ("snapshots", "parts", log.STATES, log.STATE_PARTS, log.CALENDARS, log.EPOCHS)
 _WHOLE = (log.CONSTANTS, log.CONSTANT_PARTS, "sites", "names")
 """The other folders belong to rounds or processes that are undone."""
 

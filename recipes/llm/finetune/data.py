@@ -223,10 +223,17 @@ class TextData(LightningDataModule):
             self.train.fingerprint = self.val.fingerprint = fingerprint
             # Without files of its own, validation reads examples that were held out of the private ones.
             privacy.private_validation |= any(gather(self.trainer, not self._val_files))
+        else:
+            self._declare()
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows))
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
+
+    def _declare(self) -> None:
+        """Tell a hosted run which machines have the same data."""
+        self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self._context}"
+        self.val.dopt_data_id = self.val.fingerprint
 
     def _pack(self) -> None:
         self._rows: Split | Packs = Packs(self.train, self._context) if self.packing else self.train

@@ -29,6 +29,8 @@ class Split(Dataset[tuple[Tensor, Tensor]]):
         without: Passages that are cut out of its blocks of text.
     """
 
+    dopt_data_id: str | None = None
+
     def __init__(self, examples: Examples, indices: Tensor, without: Passages | None = None) -> None:
         self.examples = examples
         self.indices = indices

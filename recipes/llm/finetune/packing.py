@@ -28,6 +28,8 @@ class Packs(Dataset[tuple[Tensor, ...]]):
         context: The largest number of tokens in a row.
     """
 
+    dopt_data_id: str | None = None
+
     def __init__(self, split: Split, context: int) -> None:
         self._split = split
         lengths = split.examples.lengths[split.indices] - 1

@@ -7,12 +7,10 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from lightning_dopt.lightning import TrainerFn, rank_zero_info, rank_zero_warn
-from lightning_dopt.sites.metrics.roster import Profile
 from lightning_dopt.strategies.sites import hosted
 from lightning_dopt.strategies.sites.metrics import _private
 from lightning_dopt.strategies.sites.metrics.merging import OF_THE_MACHINE, MergedValidation
 from lightning_dopt.strategies.sites.metrics.monitors import monitored
-from lightning_dopt.strategies.sites.metrics.splits import Split
 
 _MOST_NAMES = 6
 
@@ -29,7 +27,6 @@ class Notices:
     def __init__(self) -> None:
         self._said: set[str] = set()
         self._has_named_unequal = False
-        self._compared: set[int] = set()
 
     def after_validation(self, validation: MergedValidation, is_last: bool) -> None:
         """Say what a validation has covered."""
@@ -66,16 +63,6 @@ class Notices:
         names = _private.logged_in_training(trainer, monitored(trainer))
         if local := [name for name in names if not name.startswith(OF_THE_MACHINE)]:
             self._once(f"These training metrics cover this machine only: {_listed(local)}")
-
-    def compare_splits(self, split: Split, profiles: dict[int, Profile]) -> None:
-        """Warn if this machine trains on the validation samples of another."""
-        for machine in sorted(profiles.keys() - self._compared):
-            self._compared.add(machine)
-            if share := split.leaked_share(profiles[machine].held_out):
-                rank_zero_warn(
-                    f"This machine trains on {share:.0%} of the validation samples of machine {profiles[machine].name}, so "
-                    "the metrics look too good; call seed_everything before random_split, with the same seed on all machines"
-                )
 
     def _once(self, line: str, say: Callable[[str], None] = rank_zero_info) -> None:
         if line not in self._said:

@@ -8,18 +8,17 @@ from collections.abc import Coroutine
 from contextlib import ExitStack
 from typing import Any
 
-from lightning_dopt.lightning import CombinedLoader, rank_zero_info, rank_zero_warn
+from lightning_dopt.checkpoints.resumable_loader import unwrapped
+from lightning_dopt.lightning import CombinedLoader, rank_zero_info, rank_zero_warn, sized_len
 from lightning_dopt.sites.metrics.best import BestExchange
 from lightning_dopt.sites.metrics.exchange import LAST_SILENCE, Merge, Merged, MetricExchange
 from lightning_dopt.sites.metrics.roster import Profile, Roster
 from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.base.losses import scalar
-from lightning_dopt.strategies.sites.datasets import identity_of
 from lightning_dopt.strategies.sites.metrics import _private, monitors
 from lightning_dopt.strategies.sites.metrics.best import BestCheckpoints
 from lightning_dopt.strategies.sites.metrics.merging import MergedValidation
 from lightning_dopt.strategies.sites.metrics.notices import Notices
-from lightning_dopt.strategies.sites.metrics.splits import Split
 from lightning_dopt.strategies.sites.metrics.sums import Sums
 from lightning_dopt.strategies.sites.rounds import SiteRounds
 
@@ -46,12 +45,11 @@ class SharedMetrics:
     _roster: Roster
     _exchange: MetricExchange
     _best_exchange: BestExchange
-    _split: Split | None = None
 
     def __init__(self, trainer: Any, rounds: SiteRounds) -> None:
         self.trainer = trainer
         self.rounds = rounds
-        self._run = rounds._run
+        self._run = rounds.run
         self._leads = rounds.leader.leads
         self._best = BestCheckpoints(trainer)
         self._patches = ExitStack()
@@ -60,10 +58,12 @@ class SharedMetrics:
         self._model = ""
         self._from_hooks: dict[int, Sums] = {}
         self._notices = Notices()
+        self._data: str | None = None
+        """The name of the validation data, once the other machines have been told."""
         self._datasets: int = self._run(self._start)
         """The number of datasets that the last validation has covered; 0 before the first."""
         # Lightning may load the validation data only for the first validation.
-        if trainer.val_dataloaders is not None or not trainer.enable_validation:
+        if not trainer.enable_validation or (trainer.val_dataloaders is not None and _may_read_early(trainer)):
             self._announce()
 
     async def _start(self) -> int:
@@ -86,14 +86,13 @@ class SharedMetrics:
         self.rounds.leader.background.run(spawn())
 
     def _announce(self) -> None:
-        if not self._leads or self._split is not None:
+        if self._data is not None:
             return
-        trainer = self.trainer
-        loaders = trainer.val_dataloaders
-        self._split = Split(trainer.train_dataloader, loaders)
-        data = "" if loaders is None else identity_of(CombinedLoader(loaders).flattened)
-        profile = Profile(self.rounds.site.options.name, data, self._split.held_out())
-        self._in_background(self._roster.announce(profile))
+        loaders = self.rounds.loaders
+        names = [loaders.names.of_loader(loader) for loader in _flattened(self.trainer.val_dataloaders)]
+        self._data = loaders.names.joined(names, loaders.number) if names else ""
+        if self._leads:
+            self._in_background(self._roster.announce(Profile(self.rounds.site.options.name, self._data)))
 
     def publish_scores(self) -> None:
         """Tell the other machines of a new best checkpoint."""
@@ -155,21 +154,22 @@ class SharedMetrics:
     def _end_validation(self) -> None:
         self._patches.close()
         validation, self._validation = self._validation, None
+        if self.rounds.self_check is not None:
+            loaders = _flattened(self.trainer.val_dataloaders)
+            size = sum(sized_len(getattr(loader, "dataset", None)) or 0 for loader in loaders)
+            self.rounds.self_check.after_validation(self._data or "", size)
         if validation is None or not self._leads:
             return
         if validation.data_differ:
             self._from_hooks[self._number] = validation.from_hooks
         assert self.rounds.leader.background is not None
-        profiles = self.rounds.leader.background.run(self._end())
+        self.rounds.leader.background.run(self._end())
         self._notices.after_validation(validation, self.rounds.has_last_model)
         if not validation.data_differ and not self._is_borrowed(validation):
             self._notices.name_unequal(validation.changed(tolerance=0.01))
-        assert self._split is not None
-        self._notices.compare_splits(self._split, profiles)
 
-    async def _end(self) -> dict[int, Profile]:
+    async def _end(self) -> None:
         self._exchange.end(self._datasets)
-        return dict(self._roster.profiles)
 
     # ------------------------------------------------------------------ end
 
@@ -208,3 +208,16 @@ class SharedMetrics:
         self._patches.close()
         if self.rounds.leader.background is not None:
             self.rounds.leader.background.run(self._roster.leave(LEAVE_SECONDS))
+
+
+def _flattened(loaders: Any) -> list[Any]:
+    if loaders is None:
+        return []
+    return list(map(unwrapped, CombinedLoader(loaders).flattened))
+
+
+def _may_read_early(trainer: Any) -> bool:
+    """Return whether validation samples may be read before training. Its workers would inherit a file that is opened here."""
+    reads_here = any(not getattr(loader, "num_workers", 0) for loader in _flattened(trainer.val_dataloaders))
+    forks = any(getattr(loader, "num_workers", 0) for loader in _flattened(trainer.train_dataloader))
+    return not (reads_here and forks)

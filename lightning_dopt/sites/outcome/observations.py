@@ -1,0 +1,92 @@
+"""What a machine has observed in a run. Samples appear only as keyed hashes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from lightning_dopt_command.store.log import to_json
+
+SHARED_EPOCHS = 6
+"""The number of last epochs that the others hear of."""
+_LONGEST_TEXT = 400
+
+
+@dataclass(frozen=True)
+class EpochRead:
+    """A machine's part in one epoch, by some samples of its data that all machines choose alike."""
+
+    chosen: frozenset[int]
+    read: frozenset[int]
+    readers: frozenset[int]
+    """The numbers of the machines that divide the epoch, this one included."""
+    is_only_chance: bool
+    """Whether the next epoch has other data, so that it makes up for nothing."""
+
+
+@dataclass(frozen=True)
+class Report:
+    """The observations that a machine shares."""
+
+    name: str
+    read: Mapping[int, frozenset[int]] = field(default_factory=dict)
+    """:attr:`EpochRead.read` by epoch."""
+    first_samples: str = ""
+    """A hash of the first samples that it has trained on."""
+    validation: frozenset[int] = frozenset()
+    """The lowest hashes of its validation samples."""
+    validation_name: str = ""
+    validation_size: int = 0
+    record: str = ""
+    """The hash of the record with which it has ended."""
+    state: Mapping[str, str] = field(default_factory=dict)
+    """For each entry of its last ``state_dict``, the type and a hash, with a colon between them."""
+    findings: Mapping[str, str] = field(default_factory=dict)
+    """Its warnings, by their kind."""
+
+    def encode(self) -> bytes:
+        """Return the content of its object in the store."""
+        read = {epoch: sorted(samples) for epoch, samples in sorted(self.read.items())[-SHARED_EPOCHS:]}
+        return to_json({**vars(self), "read": read, "validation": sorted(self.validation)})
+
+    @classmethod
+    def parse(cls, content: bytes) -> Report | None:
+        """Read what another machine has written; ``None`` if that is no report. Fields of later releases are left out."""
+        try:
+            given = json.loads(content)
+            return cls(
+                name=_printable(given["name"]),
+                read={int(epoch): _numbers(samples) for epoch, samples in given["read"].items()},
+                first_samples=str(given["first_samples"]),
+                validation=_numbers(given["validation"]),
+                validation_name=str(given["validation_name"]),
+                validation_size=int(given["validation_size"]),
+                record=str(given["record"]),
+                state={name: str(value) for name, value in given["state"].items()},
+                findings={kind: _printable(line) for kind, line in given["findings"].items()},
+            )
+        except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+            return None
+
+
+@dataclass(frozen=True)
+class Observations:
+    """All that a machine has observed so far."""
+
+    report: Report
+    epochs: Mapping[int, EpochRead] = field(default_factory=dict)
+    trained: frozenset[int] = frozenset()
+    """The lowest hashes of its training samples."""
+    learning_rate: float | None = None
+    """The last learning rate, as a share of the highest."""
+
+
+def _numbers(values: Iterable[Any]) -> frozenset[int]:
+    return frozenset(map(int, values))
+
+
+def _printable(text: Any) -> str:
+    """A terminal would obey control characters."""
+    return "".join(filter(str.isprintable, str(text)[:_LONGEST_TEXT]))

@@ -1,0 +1,267 @@
+"""A hosted run finds by itself what has gone wrong, says so on all machines, and has the figures in its status."""
+
+import json
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule, seed_everything
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.optim import lr_scheduler
+from torch.utils import data
+
+from lightning_dopt.sites.model import read_model
+from lightning_dopt.sites.outcome.observations import Report
+from lightning_dopt.strategies.sites import samplers
+from lightning_dopt_command.overview.commands import command
+from tests.support.drawn_scripts import Script, linear, rows
+from tests.support.hosted_scripts import findings, hosted
+
+slow = pytest.mark.slow
+
+
+class Model(LightningModule):
+    def __init__(self, **hyperparameters):
+        super().__init__()
+        self.save_hyperparameters(hyperparameters)
+        self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
+
+    def training_step(self, batch):
+        return torch.nn.functional.mse_loss(self.net(batch[0]), batch[1])
+
+    def validation_step(self, batch):
+        self.log("val_loss", self.training_step(batch), sync_dist=True)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+def fit(machine, module=Model, train=lambda _: data.DataLoader(rows(), 8, shuffle=True), val=lambda _: None, **options):
+    seed_everything(0)
+    made = module()
+    machine.trainer(**{"max_epochs": 2, **options}).fit(made, train(machine.number), val(machine.number))
+    return made.state_dict()
+
+
+def checked(folder, script, **options):
+    """Return the kinds of the warnings, which all machines and the status must have, and the figures of the status."""
+    outcomes = hosted(script, folder, **options)
+    status = json.loads(command("status", [str(folder / "objects"), "--json"]))["self_check"]
+    assert [findings(outcome) for outcome in outcomes] == [set(status["findings"])] * len(outcomes)
+    for outcome in outcomes:
+        assert outcome.said.count("warning: machine") == len(status["findings"])
+    return status
+
+
+@slow
+def test_a_plain_script_passes(tmp_path):
+    status = checked(tmp_path, Script(schedule="linear"))
+    assert status.pop("last_learning_rate") < 0.02
+    assert status == {"coverage": 1.0, "same_batches": 0, "leaked": 0.0, "unequal_tensors": 0, "findings": []}
+
+
+@slow
+def test_samplers_that_do_not_draw_alike_are_found_by_their_outcome(tmp_path):
+    def script(machine):
+        """Only the first look at the order is the same on both machines."""
+        samplers.Draws.shared = lambda draws, epoch: list(draws.own(epoch, machine.number + 1))
+        return Script(sampler="subset")(machine)
+
+    status = checked(tmp_path, script)
+    assert status["findings"] == ["coverage"]
+    assert status["coverage"] == pytest.approx(0.75, abs=0.07)
+
+
+class Stream(data.IterableDataset):
+    def __init__(self, seed):
+        self.seed = seed
+
+    def __iter__(self):
+        return iter(rows(self.seed, 96))
+
+
+class OwnOrder(data.DataLoader):
+    def __iter__(self):
+        return iter(zip(*(tensor.split(8) for tensor in self.dataset.tensors), strict=True))
+
+
+@slow
+@pytest.mark.parametrize(
+    ("train", "found"),
+    [
+        (lambda number: data.DataLoader(Stream(0), 4 + 4 * number), ["batches"]),
+        (lambda number: OwnOrder(rows(), 8), ["batches"]),
+        (lambda number: data.DataLoader(Stream(number), 4), []),
+    ],
+    ids=["one stream", "a loader that ignores its sampler", "two streams"],
+)
+def test_equal_batches_are_found(tmp_path, train, found):
+    assert checked(tmp_path, partial(fit, train=train, max_epochs=1))["findings"] == found
+
+
+class Noisy(data.Subset):
+    def __getitems__(self, indices):
+        return [(inputs + torch.randn(4), *rest) for inputs, *rest in super().__getitems__(indices)]
+
+
+@slow
+@pytest.mark.parametrize("kind", [data.Subset, Noisy], ids=["as they are", "augmented"])
+def test_training_on_another_machines_validation_samples_is_found(tmp_path, kind):
+    def part(kind, start, stop, number):
+        listing = torch.randperm(192, generator=torch.Generator().manual_seed(number)).tolist()
+        return data.DataLoader(kind(rows(), listing[start:stop]), 16)
+
+    script = partial(fit, train=partial(part, kind, 0, 144), val=partial(part, data.Subset, 144, 192))
+    status = checked(tmp_path, script)
+    assert status["findings"] == ["validation"]
+    assert status["leaked"] == pytest.approx(0.75 * (kind is data.Subset), abs=0.12)
+
+
+@slow
+def test_data_with_few_possible_values_are_no_leak(tmp_path):
+    def bits(seed, count, number):
+        inputs = rows(seed + number, count).tensors[0].sign()
+        return data.DataLoader(data.TensorDataset(inputs, inputs[:, :1]), 8)
+
+    assert not checked(tmp_path, partial(fit, train=partial(bits, 0, 128), val=partial(bits, 5, 12)))["findings"]
+
+
+@slow
+def test_a_result_of_one_machine_is_found_in_the_state_dict(tmp_path):
+    class Bank(Model):
+        def training_step(self, batch):
+            self.last = batch[0]
+            return super().training_step(batch)
+
+        def on_train_end(self):
+            self.register_buffer("bank", self.last)
+
+    status = checked(tmp_path, partial(fit, module=Bank))
+    assert (status["findings"], status["unequal_tensors"]) == (["state"], 1)
+    assert all(word in (tmp_path / "said-0").read_text() for word in ("of bank", "--lockstep"))
+
+
+@slow
+def test_a_gather_in_training_names_the_flag_that_gives_all_ranks(tmp_path):
+    class Gathering(Model):
+        def on_train_epoch_end(self):
+            self.all_gather(torch.ones(1))
+
+    assert checked(tmp_path, partial(fit, module=Gathering))["findings"] == ["gather"]
+    assert "--lockstep" in (tmp_path / "said-0").read_text()
+
+
+@slow
+@pytest.mark.parametrize("schedule", ["given length", "by hand"])
+def test_a_schedule_that_a_late_machine_spoils_is_found(tmp_path, schedule):
+    assert checked(tmp_path, Script(schedule=schedule), late=8)["findings"] == ["schedule"]
+
+
+@slow
+@pytest.mark.parametrize(
+    "make",
+    [lr_scheduler.CosineAnnealingLR, linear, lambda optimizer, steps: lr_scheduler.OneCycleLR(optimizer, 0.01, steps)],
+)
+def test_a_schedule_for_the_loader_of_one_machine_reaches_its_end_too(tmp_path, make):
+    class Scheduled(Model):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            return [optimizer], [{"scheduler": make(optimizer, 2 * 192 // 8), "interval": "step"}]
+
+    status = checked(tmp_path, partial(fit, module=Scheduled))
+    assert not status["findings"]
+    assert 0 < status["last_learning_rate"] < 0.05
+
+
+@slow
+@pytest.mark.parametrize("second", [{"late": 30}, {"crash_at": 30}], ids=str)
+def test_an_assigned_buffer_reaches_other_machines_checkpoints_and_the_export(tmp_path, second):
+    class Calibrated(Model):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("threshold", torch.tensor(float("nan")))
+            self.register_buffer("temperature", torch.tensor(1.0))
+            self.validated = set()
+
+        def on_validation_epoch_end(self):
+            if not self.trainer.sanity_checking:
+                self.threshold.fill_(self.current_epoch)
+                self.validated.add(self.current_epoch)
+
+        def on_train_epoch_end(self):
+            self.temperature = torch.tensor(0.5 + self.current_epoch)
+
+        def on_train_batch_end(self, *_):
+            # A machine that has missed the validation has the value that was stored last.
+            if self.current_epoch - 1 in self.validated:
+                assert self.threshold == self.current_epoch - 1
+            if self.current_epoch:
+                assert self.temperature == self.current_epoch - 0.5
+
+    def script(machine):
+        saver = ModelCheckpoint("saved", "{epoch}", save_top_k=-1)
+        return fit(machine, Calibrated, val=lambda _: data.DataLoader(rows(5, 8), 8), max_epochs=4, callbacks=[saver])
+
+    states = [outcome.result for outcome in hosted(script, tmp_path, **second)]
+    for state in [*states, read_model(str(tmp_path / "objects"))["state_dict"]]:
+        assert (state["threshold"], state["temperature"]) == (3, 3.5)
+    saved = torch.load(tmp_path / "machine0" / "saved" / "epoch=1.ckpt")["state_dict"]
+    assert (saved["threshold"], saved["temperature"]) == (1, 1.5)
+
+
+@slow
+def test_no_text_of_a_hyperparameter_leaves_its_machine_and_each_difference_is_named(tmp_path):
+    def script(machine):
+        texts = {"credentials": f"made-up-{machine.number}", "pooling_strategy": ["mean", "max"][machine.number]}
+        fit(machine, partial(Model, **texts), max_epochs=1)
+
+    _, other = hosted(script, tmp_path)
+    assert "credentials" in other.said
+    assert "pooling_strategy" in other.said
+    assert "made-up-0" not in other.said
+    assert not [
+        file for file in (tmp_path / "objects").rglob("*") if file.is_file() and b"made-up" in file.read_bytes()
+    ]
+
+
+@slow
+@pytest.mark.parametrize("own_sizes", [False, True])
+def test_each_epoch_reads_the_chunk_that_was_loaded_for_it(tmp_path, own_sizes):
+    sizes = [32, 256, 32, 128, 16]
+
+    class Chunks(Model):
+        def train_dataloader(self):
+            own = self.trainer.strategy.site_number * own_sizes
+            return data.DataLoader(
+                rows(self.current_epoch + 10 * own, sizes[self.current_epoch - own]), 4, shuffle=True
+            )
+
+        def training_step(self, batch):
+            self.read[self.current_epoch] += batch[2].tolist()
+            return super().training_step(batch)
+
+    def script(machine):
+        module = Chunks()
+        module.read = [[] for _ in sizes]
+        machine.trainer(max_epochs=len(sizes), reload_dataloaders_every_n_epochs=1, limit_val_batches=0).fit(module)
+        return module.read
+
+    host, other = (outcome.result for outcome in hosted(script, tmp_path))
+    for epoch, size in enumerate(sizes):
+        if own_sizes:
+            assert (len(set(host[epoch])), len(set(other[epoch]))) == (size, sizes[epoch - 1])
+            assert len(host[epoch]) == max(size, sizes[epoch - 1])
+        else:
+            assert sorted(host[epoch] + other[epoch]) == list(range(size))
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"name": "a"}', b'{"name": "a", "read": {"x": 1}}', b"[" * 100_000])
+def test_a_faulty_report_is_left_out(content):
+    assert Report.parse(content) is None
+
+
+def test_a_report_keeps_its_content_without_control_characters():
+    report = Report(
+        "a", {3: frozenset({1, 2})}, "f", frozenset({7}), "v", 9, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"}
+    )
+    assert vars(Report.parse(report.encode())) == vars(report) | {"findings": {"state": "[2Jx"}}
