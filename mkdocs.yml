@@ -249,6 +249,7 @@ nav:
       - Running:
           - Hosted runs: reference/hosted.md
           - Scripts in a hosted run: reference/hosted_scripts.md
+          - The self-check: reference/self_check.md
           - The host's port: reference/port.md
           - Clusters: reference/clusters.md
           - Checkpoints of fixed ranks: reference/checkpoints.md
