@@ -30,7 +30,7 @@ def weights(offers: Sequence[Offer], samples: Mapping[OfferKey, float]) -> dict[
     """Return weights that add up to one, given the samples that each offer is credited with."""
     groups = by_data(offers)
     total = sum(map(_weight_of, groups))
-    found = {}
+    found: dict[OfferKey, float] = {}
     for group in groups:
         share = _weight_of(group) / total
         of_group = sum(samples[offer.key] for offer in group)

@@ -136,7 +136,7 @@ def _values_of_tensor(tensor: torch.Tensor) -> Iterator[Any]:
     """Yield the shape and a weighted sum. Few of its digits are kept, since processors round differently."""
     values = tensor.detach().cpu()
     if values.layout != torch.strided:
-        values = values.to_sparse_coo().coalesce().values()
+        values = values.to_sparse().coalesce().values()
     values = values.flatten()
     if values.is_complex():
         values = values.abs()

@@ -75,7 +75,7 @@ class DataNames:
 
     def _of_partition(self, loader: Any, sampler: PartitionSampler) -> str | None:
         """The ranks have different parts, so only sums describe what the machine reads."""
-        indices = sampler.indices[sampler.indices >= 0].unique()  # negative ones fill batches
+        indices = torch.unique(sampler.indices[sampler.indices >= 0])  # negative ones fill batches
         count, checksum = self._total(len(indices), float((indices * 48_271 % 65_537).sum()))
         if count >= (sized_len(loader.dataset) or 0):
             return self.of_dataset(loader)

@@ -112,7 +112,7 @@ class SiteLoaders:
 
         def watched() -> None:
             with patched(self, training=True, _is_new_setup=True):
-                if trainer.reload_dataloaders_every_n_epochs:
+                if trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
                     self._first_epoch = trainer.current_epoch
                 setup_data()
 

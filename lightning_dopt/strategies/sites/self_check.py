@@ -56,8 +56,8 @@ class LowestHashes:
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
-    lowest: Tensor = torch.cat([torch.zeros(0, dtype=torch.int64, device="cpu"), *parts]).unique()[:count].clone()
-    return lowest
+    distinct: Tensor = torch.unique(torch.cat([torch.zeros(0, dtype=torch.int64, device="cpu"), *parts]))
+    return distinct[:count].clone()
 
 
 class SelfCheck:
