@@ -92,7 +92,7 @@ class DataSetNotice:
         if slow is not None and self._waits == LASTING:
             self._say(
                 f"the run waits for machine {slow.name}, which has data of its own: others take at most {LEAD:g} steps during "
-                "one of its steps, or the model would forget those data; a smaller batch there shortens the wait"
+                "one of its steps, so that those data keep their weight; a smaller batch there shortens the wait"
             )
 
     def _tell_shares(self, record: Record) -> None:
