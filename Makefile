@@ -28,7 +28,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 DEVICE ?= cuda
 
 .PHONY: install constraints run test test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
-	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects peers peers-env chaos clean
+	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env chaos clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
@@ -173,11 +173,17 @@ newest:  ## a slice of the suite on the newest versions that pyproject.toml admi
 	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(FRAGILE) $(call files,qlora readme) \
 		"tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
-projects:  ## train three public projects with DDP and with one changed line, in an environment of its own
+PROJECTS := neuralforecast scvi-tools scanpy chemprop anomalib "sentence-transformers[train]"
+
+# The projects have limits of their own on most packages, so only torch and Lightning keep our versions.
+projects-env:
 	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects
-	.venv-projects/bin/python $(INSTALL) -c constraints.txt torch torchvision
-	.venv-projects/bin/python $(INSTALL) -c constraints.txt -e . neuralforecast scvi-tools scanpy chemprop
+	grep -E '^(torch|torchvision|lightning)==' constraints.txt > .venv-projects/constraints.txt
+	$(call install_into,.venv-projects) -c .venv-projects/constraints.txt -e . $(PROJECTS)
+
+projects: projects-env  ## train five public projects with DDP and with one changed line, on two ranks or two hosted machines
 	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects
+	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects.hosted
 
 PEERS ?= .venv-peers
 

@@ -19,7 +19,7 @@ if __name__ == "__main__":
         train_size=0.8,
         check_val_every_n_epoch=40,
         accelerator="cpu",
-        devices=2,
+        devices=int(sys.argv[2]) if len(sys.argv) > 2 else 2,
         strategy=StrategyRegistry.get(sys.argv[1]),  # by name scvi-tools shares the data out only if it has "ddp" in it
         enable_progress_bar=False,
     )

@@ -122,6 +122,15 @@ is better.
 Other seeds change the second line by 300, the same way for all strategies. scvi-tools shares the data between processes only if
 the strategy's name contains "ddp" or it is an object,
 so give it `dopt.GossipStrategy()`, not `"gossip"`.
+
+`make projects` also trains three projects under `dopt host` and `dopt join`, on two CPU machines over loopback. In one run each,
+both machines had the same result, and passed [the self-check](self_check.md).
+
+| project | `ddp` | `slow_link`, hosted |
+|---|---|---|
+| anomalib: STFPM finds stains on generated pictures, F1 score | 1.00 | 1.00 |
+| scvi-tools: as above | 1,664 | 1,503 |
+| sentence-transformers: static embeddings match the halves of docstrings, mean reciprocal rank | 0.508 | 0.504 |
 """
 
 
