@@ -40,6 +40,8 @@ def weights(module):
 
 
 def test_lightning_a_plain_loop_of_two_ranks_and_fabric_equal_the_simulation(tmp_path):
+    """The machines count by their samples. By default the one with two ranks would count twice, as under DDP."""
+
     class OwnBatches(Regressor):
         def training_step(self, batch, batch_idx):
             return self.loss(batch_of("a", self.global_step))
@@ -47,7 +49,7 @@ def test_lightning_a_plain_loop_of_two_ranks_and_fabric_equal_the_simulation(tmp
     def lightning(rank):
         module, strategy = (
             OwnBatches(),
-            dopt.SiteStrategy(tmp_path, DILOCO, name="a", min_sites=3, pace=False, grace=600),
+            dopt.SiteStrategy(tmp_path, DILOCO, name="a", min_sites=3, pace=False, grace=600, weight="samples"),
         )
         trainer(strategy, 1, max_steps=9).fit(module, regression(batch=12, samples=120))
         return weights(module)
@@ -55,13 +57,13 @@ def test_lightning_a_plain_loop_of_two_ranks_and_fabric_equal_the_simulation(tmp
     def plain(rank):
         model = Model(seed=1 + rank)
         optimizer = sgd(model.parameters())
-        with dopt.attach(model, optimizer, DILOCO, **at_site(tmp_path, "b", min_sites=3)) as run:
+        with dopt.attach(model, optimizer, DILOCO, **at_site(tmp_path, "b", min_sites=3, weight="samples")) as run:
             for step in run.steps(9):
                 train_step(model, optimizer, batch_of("b", step, rank, 2))
         return weights(model)
 
     def with_fabric(rank):
-        strategy = dopt.FabricStrategy(DILOCO, **at_site(tmp_path, "c", min_sites=3))
+        strategy = dopt.FabricStrategy(DILOCO, **at_site(tmp_path, "c", min_sites=3, weight="samples"))
         fabric, module = Fabric(accelerator="cpu", devices=1, strategy=strategy), Model()
         fabric.launch()
         model, optimizer = fabric.setup(module, sgd(module.parameters()))
