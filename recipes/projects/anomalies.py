@@ -1,4 +1,4 @@
-"""Find stains on generated pictures of cloth with anomalib's STFPM, which sets its threshold in validation."""
+"""Find stains on generated images of cloth with anomalib's STFPM, which sets its threshold in validation."""
 
 import sys
 import tempfile
@@ -16,8 +16,8 @@ import lightning_dopt  # noqa: F401  # the one new line: it makes strategy="slow
 SIZE, STAIN = 64, 14
 
 
-def write_pictures(folder: Path, count: int, has_stain: bool) -> None:
-    """Write pictures of stripes with noise."""
+def write_images(folder: Path, count: int, has_stain: bool) -> None:
+    """Write images of stripes with noise."""
     folder.mkdir()
     random = np.random.default_rng(int(has_stain))
     for number in range(count):
@@ -32,8 +32,8 @@ def write_pictures(folder: Path, count: int, has_stain: bool) -> None:
 if __name__ == "__main__":
     seed_everything(0)
     with tempfile.TemporaryDirectory() as root:
-        write_pictures(Path(root, "good"), 240, has_stain=False)
-        write_pictures(Path(root, "stained"), 48, has_stain=True)
+        write_images(Path(root, "good"), 240, has_stain=False)
+        write_images(Path(root, "stained"), 48, has_stain=True)
         data = Folder("cloth", "good", root, abnormal_dir="stained", train_batch_size=8, num_workers=0, seed=0)
         model = Stfpm(pre_processor=Stfpm.configure_pre_processor((SIZE, SIZE)), visualizer=False)
         engine = Engine(

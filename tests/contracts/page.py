@@ -128,9 +128,9 @@ both machines had the same result, and passed [the self-check](self_check.md).
 
 | project | `ddp` | `slow_link`, hosted |
 |---|---|---|
-| anomalib: STFPM finds stains on generated pictures, F1 score | 1.00 | 1.00 |
+| anomalib: STFPM finds stains on generated images, F1 score (more is better) | 1.00 | 1.00 |
 | scvi-tools: as above | 1,664 | 1,503 |
-| sentence-transformers: static embeddings match the halves of docstrings, mean reciprocal rank | 0.508 | 0.504 |
+| sentence-transformers: static embeddings match the halves of docstrings, mean reciprocal rank (more is better) | 0.508 | 0.504 |
 """
 
 

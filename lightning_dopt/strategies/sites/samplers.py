@@ -77,7 +77,8 @@ def as_numbers(keys: Iterable[Any]) -> Tensor:
     """Return a number for each sample in some keys or batches of them."""
     numbers = []
     for each in plain_keys(list(keys)):
-        for sample in each if isinstance(each, list) else [each]:
+        batch = each if isinstance(each, list) else [each]
+        for sample in batch:
             numbers.append(sample if isinstance(sample, int) else zlib.crc32(repr(sample).encode()))
     return torch.tensor(numbers, dtype=torch.int64, device="cpu")
 
