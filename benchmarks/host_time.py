@@ -32,8 +32,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
-from recipes.options import Options
-from recipes.processes import on_ranks
+from recipes._common.options import Options
+from recipes._common.processes import on_ranks
 
 METHODS = ("single", "ddp", "gradients", "parameters", "gossip", "int8", "local")
 WITH_ADAMW = ("ddp_adamw", "distributed_lion", "demo", "one_bit_adam", "dion", "efficient_adam", "drive")

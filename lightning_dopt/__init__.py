@@ -84,7 +84,7 @@ from lightning_dopt_command.version import __version__ as __version__
 # isort: split
 from lightning_dopt.comm import interface as _interface
 from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
-from lightning_dopt.processes import launched as _launched
+from lightning_dopt.processes import hosted_nodes as _hosted_nodes
 from lightning_dopt.processes.rendezvous import checked_start
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
@@ -125,7 +125,7 @@ def _add_hosted_callbacks(trainer: object) -> None:
 
 
 register()
-_launched.FIT_HOOKS.append(_add_hosted_callbacks)
+_hosted_nodes.FIT_HOOKS.append(_add_hosted_callbacks)
 _emulated.forget_interface()
 _interface.choose_from_environment()
 _earlier.apply()

@@ -1,7 +1,7 @@
 """``recipes.X`` as another name of ``lightning_dopt.recipes.X``, unless the user has a ``recipes.X`` of their own.
 
 Configurations and checkpoints hold the short name. Both names give the same module, so that no class exists twice.
-The same holds for the names without ``papers.``, which the recipes in that folder had in earlier releases.
+The same holds for the names without ``papers.`` and ``_common.``, which the modules in those folders had in earlier releases.
 """
 
 from __future__ import annotations
@@ -42,8 +42,7 @@ class _ShortNames(MetaPathFinder):
         top, *parts = name.removeprefix("lightning_dopt.").split(".")
         if top != "recipes":
             return None
-        if not _file(parts).exists():
-            parts = ["papers", *parts]
+        parts = next((place for place in _places(parts) if _file(place).exists()), parts)
         file, present = _file(parts), ".".join(["lightning_dopt.recipes", *parts])
         if not file.exists() or _is_other_code(PathFinder.find_spec(name, path), file):
             return None
@@ -73,6 +72,10 @@ def _is_other_code(spec: ModuleSpec | None, file: Path) -> bool:
         return Path(spec.origin).resolve() != file
     # A folder without __init__.py may hold nothing but configurations.
     return any(any(Path(folder).rglob("*.py")) for folder in spec.submodule_search_locations or ())
+
+
+def _places(parts: list[str]) -> list[list[str]]:
+    return [parts, ["papers", *parts], ["_common", *parts]]
 
 
 def _file(parts: Sequence[str]) -> Path:

@@ -22,8 +22,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from .demo_link import NOT_EMULATED, Link
-from .demo_machines import Job, Training, TrainingError
+from ._common.demo_link import NOT_EMULATED, Link
+from ._common.demo_machines import Job, Training, TrainingError
 
 OUT = Path("runs") / "demo"
 MBIT, ROUND_TRIP_MS = 20.0, 50.0

@@ -10,7 +10,7 @@ from typing import Any
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.strategies.sites.batches import length_of
+from lightning_dopt.strategies.machine.batches import length_of
 
 
 class Stopwatch(Callback):

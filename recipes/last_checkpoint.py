@@ -16,8 +16,8 @@ from lightning_dopt.processes.stop_signal import TERMINATED
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.tools import check_choice, check_int
 
-from .errors import InputError
-from .length import WholeRun
+from ._common.errors import InputError
+from ._common.length import WholeRun
 
 
 class LastCheckpoint(ModelCheckpoint):

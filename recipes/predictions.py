@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, LightningDataModule, LightningModule
 
-from .errors import InputError
+from ._common.errors import InputError
 
 Row = dict[str, Any]
 ENDINGS = (".csv", ".jsonl")

@@ -28,7 +28,7 @@ comm topology sync flat compress optim outer sync/apply combine sync/transport
 sync/ladder corrections sync/checks plan sync/elastic_checks plans
 engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
-checkpoints processes strategies/base strategies/replica strategies/named
+checkpoints processes strategies/base strategies/replica strategies/named strategies/machine strategies/restarts
 families strategies/slow_link strategies/link strategies/lockstep export strategies/__init__ loops
 privacy contrib callbacks recipes cli _earlier/removed __init__
 """

@@ -56,7 +56,7 @@ from lightning_dopt.compress import (
     TopK,
 )
 from lightning_dopt.compress import _native as native
-from recipes.plots import log_scale
+from recipes._common.plots import log_scale
 
 COMPRESSORS: list[Compressor] = [
     BF16(),

@@ -24,6 +24,7 @@ from lightning_dopt import plans
 from lightning_dopt.sites import trees
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.sites.site import Site
+from lightning_dopt.sites.start import Resumed
 from lightning_dopt_command import atomic
 from lightning_dopt_command.overview.commands import command
 from lightning_dopt_command.store import log, packs
@@ -44,7 +45,7 @@ REPEATS = 3
 
 async def _joined(run: Run, name: str, store: Store) -> Site:
     site = Site(await run.enter(name, store), run.layout, Tensors(run.tensors()))
-    await site.join(start=START)
+    await site.join(resumed=Resumed(START))
     return site
 
 

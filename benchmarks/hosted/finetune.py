@@ -21,9 +21,9 @@ from safetensors.torch import load_file
 
 from benchmarks import tables
 from benchmarks.hosted import report
+from recipes._common.demo_link import Link
+from recipes._common.demo_machines import DOPT, Job
 from recipes.demo import MBIT, ROUND_TRIP_MS
-from recipes.demo_link import Link
-from recipes.demo_machines import DOPT, Job
 
 RESULT = tables.RESULTS / "hosted_finetune.json"
 # The validation before training and the samples after it lie outside the measured time.

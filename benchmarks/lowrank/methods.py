@@ -44,8 +44,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from benchmarks.support.runs import Runs
 from lightning_dopt.lowrank import CRNet
 from lightning_dopt.lowrank.cross_layer import CrossLinear, Frame, run
+from recipes._common.options import Options
 from recipes.llm import Llama, TextFolder
-from recipes.options import Options
 from recipes.papers.llm.low_rank import METHODS, batches, make, train
 
 MEASURED_ONLY = {

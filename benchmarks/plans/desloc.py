@@ -38,8 +38,8 @@ from benchmarks.compress.budgets import Text, loss
 from lightning_dopt import Every, Plan, Simulation, Sync, plans
 from lightning_dopt.corrections import Restart
 from lightning_dopt.optim import FrozenScaling, MultiMomentumAdam
+from recipes._common.plots import color_of
 from recipes.llm.model import ByteGPT, warmup_cosine
-from recipes.plots import color_of
 
 N = 4
 MOMENTS = ("exp_avg", "exp_avg_sq")

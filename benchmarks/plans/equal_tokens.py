@@ -27,9 +27,9 @@ from benchmarks.support.runs import Result, Runs, Tuned
 from lightning_dopt import ErrorFeedback, Plan, Simulation, Sync, plans
 from lightning_dopt.compress import E3M0
 from lightning_dopt.optim import Combined
+from recipes._common.options import Options
+from recipes._common.plots import color_of
 from recipes.llm.model import ByteGPT, warmup_cosine
-from recipes.options import Options
-from recipes.plots import color_of
 
 PIECES = 10
 """How often the loss is measured."""

@@ -46,8 +46,8 @@ from lightning_dopt.comm import Pending
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.topology import Complete, OnePeerExponential, Ring
-from recipes.options import Options
-from recipes.processes import on_ranks
+from recipes._common.options import Options
+from recipes._common.processes import on_ranks
 
 PLANS: dict[str, Plan] = {
     "one-peer exponential": plans.gossip(OnePeerExponential()),

@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.plans.equal_tokens import PIECES, Training, plot, table
 from benchmarks.support.runs import Result, Runs, Tuned
 from lightning_dopt import ErrorFeedback, Int4, Plan, Sync, plans
-from recipes.options import Options
+from recipes._common.options import Options
 
 OUTER = [(0.7, 0.9), (0.7, 0.5), (1.0, 0.0)]
 """Outer learning rate and momentum: the paper's, less momentum, and the plain average."""

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from lightning_dopt.topology import NodeRule, NodeWeighted, UndirectedGraph, weighted_report
-from recipes.options import Options
+from recipes._common.options import Options
 from recipes.papers.row_stochastic import LeastSquares, recursion
 from recipes.papers.row_stochastic.strategies import LAST, graphs, matched, random_shares
 from recipes.vision import files

@@ -24,9 +24,9 @@ from torch import Tensor
 
 from benchmarks import tables
 from lightning_dopt.lightning import Trainer
-from recipes import data_weights
+from recipes._common import data_weights
+from recipes._common.processes import on_ranks
 from recipes.papers.experiment import QUIET, cell
-from recipes.processes import on_ranks
 from recipes.vision import files
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support.ranks import add_link_tool, links_work, run_ranks
-from recipes.plots import color_of, log_scale
+from recipes._common.plots import color_of, log_scale
 
 Results = dict[str, Any]
 """By arm."""

@@ -17,6 +17,9 @@ restart robust_tracking rounds sam scaffold stiefel"""
 _UTILS = "checks docstrings identity later names part patch random"
 _SHARED = "consensus meter optimizers two_passes weights"
 _STORE = "client credentials log places status stopping stores"
+_MACHINE = """accounting averages batches constants continuing datasets first_pass frozen leader loaders position pretrained rates
+rewound rounds schedules script start tensors traits validation writes"""
+_FEATURES = "reporter unfrozen untrained variates whole_model"
 
 COMMAND = "lightning_dopt_command"
 
@@ -56,6 +59,7 @@ INTERNAL_PACKAGES: dict[str, str] = {
     "strategies.processes": "processes",
     "strategies.resume": "checkpoints",
     "strategies.sites.runtime": "sites",
+    "sites.metrics": "sites.features.metrics",
     "sites.host": f"{COMMAND}.store.host",
 }
 """Other packages that have moved with all their modules. Each earlier path gives a warning."""
@@ -65,6 +69,10 @@ MODULES: dict[str, str | None] = {
     **{f"_{name}": f"_utils.{name}" for name in _UTILS.split()},
     **{f"sites.{name}": f"{COMMAND}.store.{name}" for name in _STORE.split()},
     **{f"strategies.sites.runtime.{name}": f"{COMMAND}.store.{name}" for name in _STORE.split()},
+    **{f"sites.{name}": f"sites.features.{name}" for name in ("gathering", "untrained", "variates")},
+    **{f"strategies.sites.{name}": f"strategies.machine.{name}" for name in _MACHINE.split()},
+    **{f"strategies.sites.{name}": f"strategies.machine.features.{name}" for name in _FEATURES.split()},
+    **{f"strategies.sites.{name}": f"strategies.restarts.{name}" for name in ("best", "damaged")},
     "_command": COMMAND,
     "_units": f"{COMMAND}.units",
     "_utils.units": f"{COMMAND}.units",
@@ -184,7 +192,7 @@ METHODS = [
     ("combine.base:Combine", "talk", "communicate"),
     ("compress.memory.base:Memory", "localise", "unwrap"),
     ("topology.base:Topology", "speaks", "contributes"),
-    ("engine.engine:Engine", "meets", "waits_for_all"),
+    ("engine.outlook:EngineOutlook", "meets", "waits_for_all"),
     ("engine.engine:Engine", "land", "wait_pending"),
     ("asynchronous.virtual:AsyncSimulation", "landed", "apply_update"),
     ("comm.simulated:SimulatedWorld", "die", "fail"),

@@ -21,8 +21,8 @@ from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.strategies.base.losses import validation_accuracy, validation_loss
 from lightning_dopt.strategies.link import has_other_machines, link_of
-from lightning_dopt.strategies.sites.batches import length_of
-from lightning_dopt.strategies.sites.reporter import devices_in_words
+from lightning_dopt.strategies.machine.batches import length_of
+from lightning_dopt.strategies.machine.features.reporter import devices_in_words
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt_command import readings
 

@@ -52,6 +52,8 @@ class RankFiles(ParallelStrategy):
     _undo_end: Callable[[], None] | None = None
     _saves_when_stopped = True
     """Whether a run that a signal has stopped brings its last checkpoints up to date."""
+    restart_path: str | None = None
+    """A checkpoint that this machine has written for its own restart. It is loaded without ``weights_only``."""
 
     @cached_property
     def store(self) -> RankStore:

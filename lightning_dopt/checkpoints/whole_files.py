@@ -251,7 +251,6 @@ def remove(path: str) -> None:
 
 
 @refusing_os_errors()
-@refusing_os_errors()
 def refuse_changed(path: str | os.PathLike[str]) -> None:
     """Compare the checksums in a file, which torch writes but does not read.
 

@@ -10,8 +10,8 @@ from torch import Tensor
 from lightning_dopt.callbacks.run_state import has_whole_model
 from lightning_dopt.lightning import Callback, LightningModule, StrategyRegistry
 from lightning_dopt.strategies.link import has_other_machines
+from lightning_dopt.strategies.machine.features.reporter import devices_in_words
 from lightning_dopt.strategies.pipeline.absent import is_absent
-from lightning_dopt.strategies.sites.reporter import devices_in_words
 from lightning_dopt_command.units import number
 
 

@@ -18,8 +18,8 @@ from lightning_dopt.callbacks.run_status import last_reading
 from lightning_dopt.checkpoints.rank_files import mark_unfinished
 from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import LinkRounds, link_of
-from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import overview
 from lightning_dopt_command.units import as_clock
 
@@ -187,7 +187,7 @@ class Outcome(Callback):
             options += [] if is_last else ["--ckpt_path", _short(saved.path)]
         elif _url(trainer) is None:  # a site needs no checkpoint to join again
             return ""
-        has_launcher = "TORCHELASTIC_RUN_ID" in os.environ or hosted.is_launched()
+        has_launcher = "TORCHELASTIC_RUN_ID" in os.environ or launcher.is_launched()
         if self._command is None or has_launcher or _SECRET.search(" ".join(self._command)):
             return f"the same command, with {shlex.join(options)}" if options else "the same command"
         words = _without_ckpt_path(self._command) if "--ckpt_path" in options else self._command
@@ -204,8 +204,8 @@ def _url(trainer: Any) -> str | None:
     link = link_of(trainer)
     if link is None or link.url is None:
         return None
-    if hosted.is_launched() and link.url == os.environ.get(hosted.STORE):
-        return _short(str(hosted.folder()))
+    if launcher.is_launched() and link.url == os.environ.get(launcher.STORE):
+        return _short(str(launcher.folder()))
     return link.url
 
 

@@ -38,10 +38,10 @@ from lightning_dopt.lightning import (
     TorchCheckpointIO,
     Trainer,
 )
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
-from lightning_dopt.strategies.sites import hosted
 from lightning_dopt_command import recipes
 from lightning_dopt_command.errors import BadInputError
 
@@ -256,7 +256,7 @@ def _follow_torchrun(trainer: Namespace) -> None:
     alone = trainer.strategy == "auto" or "elastic" in str(trainer.strategy).lower()  # each process may be its own run
     # `dopt slow --keep-going` sets all variables of torchrun but this one. There each node may be a site of its own.
     has_launcher = "TORCHELASTIC_RUN_ID" in os.environ
-    if "GROUP_RANK" in os.environ and "SiteStrategy" not in str(trainer.strategy) and not hosted.is_launched():
+    if "GROUP_RANK" in os.environ and "SiteStrategy" not in str(trainer.strategy) and not launcher.is_launched():
         has_launcher = True
     if not has_launcher or alone or not all(map(str.isdecimal, sizes)):
         return

@@ -9,6 +9,8 @@ A round passes through these classes, from the top down::
     Channel           keeps the codec's state, and chooses the transport
     MessageExchange   adds the error memory, encodes, transfers, decodes and combines
 
+``Engine`` gets its constructor from ``assembly``, its forecasts of steps from ``outlook``, and its checkpoints from ``state``.
+
 Terms:
 
 * A *lane* is a contiguous segment of a flat buffer, and is sent as one message. A lane of gradients is a *bucket*.

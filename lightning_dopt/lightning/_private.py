@@ -208,6 +208,9 @@ def let_choose_checkpoints(kind: type) -> None:
         strategy: Any = connector.trainer.strategy
         if isinstance(connector.trainer.strategy, kind):
             checkpoint_path = strategy.agree_on_checkpoint(connector.trainer, checkpoint_path)
+            # Before Lightning 2.6 every checkpoint is loaded so.
+            if checkpoint_path and checkpoint_path == strategy.restart_path and (args or kwargs):
+                args, kwargs = (), {"weights_only": False}
         start(connector, checkpoint_path, *args, **kwargs)
 
     CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]

@@ -26,10 +26,10 @@ from lightning_dopt.loops.site import SiteRun
 from lightning_dopt.loops.startup import is_relayed, is_site
 from lightning_dopt.loops.weights import parameters_of
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes import launched, rendezvous
+from lightning_dopt.processes import hosted_nodes, rendezvous
 from lightning_dopt.strategies import NAMES
 from lightning_dopt.strategies.base import checks, machines, start
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.machine.loaders import SiteLoaders
 
 
 class FabricStrategy(fabric.strategies.DDPStrategy):
@@ -70,7 +70,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
     @override
     def _set_world_ranks(self) -> None:
         if is_relayed(self.plan, self._options.get("url")):
-            launched.take_place(self)
+            hosted_nodes.take_place(self)
         super()._set_world_ranks()
 
     @override
@@ -78,8 +78,8 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         """Connect the ranks, and say meanwhile which of them this one waits for."""
         self._set_world_ranks()
         timeout = self._timeout or timedelta(minutes=30)
-        if launched.has_place(self):
-            launched.connect(self, timeout)
+        if hosted_nodes.has_place(self):
+            hosted_nodes.connect(self, timeout)
         if self.process_group_backend is None and self._crosses_by_gloo():
             _private.set_backend(self, "gloo")
         needs_gloo = self.root_device.type == "cpu" or self.process_group_backend == "gloo"

@@ -34,9 +34,9 @@ from lightning_dopt.loops.trainer_epochs import TrainerEpochs
 from lightning_dopt.loops.trainer_folders import FILE
 from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.base import checks, outer_momentum, start
-from lightning_dopt.strategies.sites import hosted
-from lightning_dopt.strategies.sites.batches import length_of
+from lightning_dopt.strategies.machine.batches import length_of
 
 _ONLY_METRICS = {
     ("transformers.trainer", "Trainer"): "_track_num_input_tokens",
@@ -180,7 +180,7 @@ class AttachedTrainer:
         trainer = self.trainer
         loader = trainer.callback_handler.train_dataloader
         periods = list(self._periods("save", "eval").values())
-        if run.at_site and run.rounds.has_calendar and sized_len(loader):
+        if run.at_site and run.rounds.rules.has_calendar and sized_len(loader):
             run.rounds.loaders.shares_epochs = True
             run.order_loader(loader)
             run.loop.epochs = TrainerEpochs(trainer, run.loop, run.rounds)
@@ -199,7 +199,7 @@ class AttachedTrainer:
     def _init_state(self, init: Callable[..., tuple[int, int]], *args: Any, **options: Any) -> tuple[int, int]:
         """Leave an epoch to a resumed machine that has repeated its data. The Trainer derives the epoch from the step."""
         epochs, batches = init(*args, **options)
-        if hosted.is_launched():
+        if launcher.is_launched():
             epochs = max(min(epochs, self.trainer.state.num_train_epochs - 1), 0)
         return epochs, batches
 
@@ -444,7 +444,7 @@ class AttachedTrainer:
     def _finish_with(self, load: Callable[[], None]) -> None:
         """Finishing leaves the mean model in the module, so it must come before the best one is loaded."""
         run = self.run
-        if not run.at_site or run.rounds.self_check is None:
+        if not run.at_site or not run.rounds.rules.shares_evaluations:
             run.finish()
             load()
             return

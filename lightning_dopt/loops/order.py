@@ -10,10 +10,10 @@ from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 from typing_extensions import override
 
 from lightning_dopt.lightning import rank_zero_warn, sized_len
-from lightning_dopt.strategies.sites.datasets import is_indexed
-from lightning_dopt.strategies.sites.identity import is_split_between_machines
-from lightning_dopt.strategies.sites.loaders import SiteLoaders, TrainingData
-from lightning_dopt.strategies.sites.samplers import twin_of, with_batch_sampler, with_sampler
+from lightning_dopt.strategies.machine.datasets import is_indexed
+from lightning_dopt.strategies.machine.identity import is_split_between_machines
+from lightning_dopt.strategies.machine.loaders import SiteLoaders, TrainingData
+from lightning_dopt.strategies.machine.samplers import twin_of, with_batch_sampler, with_sampler
 
 
 class MachineSampler(DistributedSampler[int]):

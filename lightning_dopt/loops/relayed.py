@@ -14,12 +14,11 @@ from lightning_dopt.checkpoints import rank_store, tensors
 from lightning_dopt.comm import relayed
 from lightning_dopt.lightning import SIGTERMException, rank_zero_info, rank_zero_warn
 from lightning_dopt.loops.run import Run
-from lightning_dopt.processes import launched, pauses
+from lightning_dopt.processes import hosted_nodes, launcher, pauses
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
-from lightning_dopt.strategies.sites.reporter import devices_in_words
+from lightning_dopt.strategies.machine.features.reporter import devices_in_words
 from lightning_dopt_command import readings
 from lightning_dopt_command.relay import client, layout
-from lightning_dopt_command.store.progress import Stage
 
 _REPORT_SECONDS = 1.0
 
@@ -33,20 +32,16 @@ class RelayedRun(Run):
     def _connect(self) -> None:
         machine = relayed.take_number()
         if machine is None:
-            refuse_hosted_run("attach", launched.why_no_place())
+            refuse_hosted_run("attach", hosted_nodes.why_no_place())
         assert machine is not None
         self._local_rank = int(os.environ.get("LOCAL_RANK", "0"))
         local_size = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         relayed.connect("attach", machine, self._local_rank, local_size, self.device, self.timeout)
-        self._fit = launched.count_fit()
+        self._fit = launcher.begin_fit()
         self._reading = readings.Reading("", secrets.token_hex(4), device=devices_in_words(self.device, local_size))
         self._began = self._reported = time.monotonic()
         super()._connect()
-        self._tell("training")
-
-    def _tell(self, stage: Stage) -> None:
-        if self._local_rank == 0:
-            launched.tell_stage(stage, self._fit)
+        launcher.joined()
 
     def _report(self, state: str = readings.TRAINING) -> None:
         self._reported = time.monotonic()
@@ -59,7 +54,7 @@ class RelayedRun(Run):
             waited=self.ledger.stall_s,
         )
         if self._local_rank == 0:
-            client.ask("reading", text=reading.encoded.decode())
+            launcher.report(reading)
 
     @override
     def stop_if_signaled(self) -> None:
@@ -75,7 +70,7 @@ class RelayedRun(Run):
         reason = self._pauses.after_step(self.step)
         if reason and self.save_at_signal is not None:
             self.save_at_signal()
-            self._pauses.plan_save(time.monotonic() - began)
+            self._pauses.times.plan(time.monotonic() - began)
         if reason == pauses.STOP:
             rank_zero_info(f"`dopt stop` has ended the run at step {self.step}")
             self._finish_as(readings.STOPPED)
@@ -90,7 +85,7 @@ class RelayedRun(Run):
                 "a restart or `dopt stop` keeps only what this loop saves; run.resume(path) lets the run save there"
             )
         else:
-            self._pauses.plan_save(0.0)
+            self._pauses.times.plan(0.0)
 
     @override
     def finish(self) -> None:
@@ -109,17 +104,17 @@ class RelayedRun(Run):
                 checkpoint = self.loop.checkpoint_of(self.model.state_dict()) | {"global_step": self.step}
                 self.checkpoint_io.save_checkpoint(tensors.separated(checkpoint), path)
         self._report(state)
-        self._tell("finished")
+        launcher.finished()
 
     @override
     def _stop(self) -> NoReturn:
-        launched.tell_failure(SIGTERMException())
+        launcher.failed(SIGTERMException())
         self._report(readings.STOPPED)
         super()._stop()
 
     @override
     def _fail(self, error: BaseException) -> None:
-        launched.tell_failure(error)
+        launcher.failed(error)
         self._report(readings.STOPPED)
         super()._fail(error)
 

@@ -17,10 +17,11 @@ from lightning_dopt._utils.patch import patch
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.loops.order import MachineSampler
-from lightning_dopt.strategies.sites.datasets import is_indexed, keyed_hash
-from lightning_dopt.strategies.sites.identity import DataNames, reads_everything
-from lightning_dopt.strategies.sites.loaders import TrainingData
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.machine.datasets import is_indexed, keyed_hash
+from lightning_dopt.strategies.machine.features.self_check import find
+from lightning_dopt.strategies.machine.identity import DataNames, reads_everything
+from lightning_dopt.strategies.machine.loaders import TrainingData
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt_command.store.client import DamagedError
 from lightning_dopt_command.store.log import SITE, number_of
 
@@ -41,7 +42,7 @@ class SameBatches:
 
     def __init__(self, rounds: SiteRounds) -> None:
         self._rounds = rounds
-        self._compares = rounds.entry is not None and rounds.entry.format >= 3
+        self._compares = rounds.leader.leads and rounds.rules.compares_scripts
         self._steps = 0
         self._inputs: list[int] = []
         """The hashes of the model's inputs in this step."""
@@ -123,7 +124,7 @@ class SameBatches:
         own = keyed_hash(self._rounds.key, description).encode()
 
         async def start() -> None:
-            self._rounds.site.pace.tasks.spawn(self._compare(f"{FOLDER}/{label}", own))
+            self._rounds.site.tasks.spawn(self._compare(f"{FOLDER}/{label}", own))
 
         assert self._rounds.leader.background is not None
         self._rounds.leader.background.run(start())
@@ -144,7 +145,7 @@ class SameBatches:
                         "adds nothing; shuffle with a different seed on each machine, as in "
                         "DistributedSampler(data, seed=1000 * run.site_number)"
                     )
-                    self._rounds.find("batches", line)
+                    find(self._rounds, "batches", line)
 
     def _stop_watching(self) -> None:
         self._watches_samplers = False

@@ -27,15 +27,16 @@ from lightning_dopt.loops.saving import State
 from lightning_dopt.loops.startup import between_machines, is_address
 from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.processes import failure
+from lightning_dopt.processes import failure, launcher
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.strategies.link import BetweenMachines, LinkRounds
-from lightning_dopt.strategies.sites import fits, hosted
-from lightning_dopt.strategies.sites.batches import length_of
-from lightning_dopt.strategies.sites.leader import Leader, StoppedError
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.machine.batches import length_of
+from lightning_dopt.strategies.machine.features.metrics import MetricSharing
+from lightning_dopt.strategies.machine.leader import Leader, StoppedError
+from lightning_dopt.strategies.machine.loaders import SiteLoaders
+from lightning_dopt.strategies.machine.options import begin_fit, store_url
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
@@ -68,7 +69,7 @@ class SiteRun(Run):
                 raise RefusalError(f"attach(plan={str(plan)!r}, url={str(url)!r}): pass only one address")
             url = plan
             plan = "slow_link"
-        self.url = hosted.store_url("attach", url)
+        self.url = store_url("attach", url)
         self.plan = between_machines(as_part("attach", "plan", plan, Plan, plans.published()))
         check_plan(self.plan)
         unknown = site_options.keys() - set(_OPTIONS)
@@ -78,10 +79,10 @@ class SiteRun(Run):
             )
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = SiteOptions(
-            **{"name": hosted.site_name(), "weight": hosted.weight(), **site_options},
+            **{"name": launcher.site_name(), "weight": launcher.weight(), **site_options},
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
-            folder=hosted.folder(),
+            folder=launcher.folder(),
         )
         if _world_size() > 1:
             return Plan([Sync(what="gradients")])
@@ -100,7 +101,7 @@ class SiteRun(Run):
         self._forward_hook = self._hooks.enter_context(self._on_forward(self._before_forward))
         try:
             with self._stopping():
-                url, options = fits.begin(self.url, self._options)
+                url, options = begin_fit(self.url, self._options)
                 self.rounds.enter(url, options, self._store_options)
         except BaseException:
             if not self.finished:
@@ -129,7 +130,7 @@ class SiteRun(Run):
                 self._early_saves.skip_at_signal()
             self._stop()
         except Exception as error:
-            fits.failed(error)
+            launcher.failed(error)
             raise
 
     # ------------------------------------------------------------------ start
@@ -150,7 +151,7 @@ class SiteRun(Run):
         self._begin_training()
         if self.rounds.leader.leads:
             # An evaluation before the loop may have joined the run, when the last step was not known yet.
-            self.rounds.site.end = total
+            self.rounds.site.counter.end = total
 
     @override
     def _begin_training(self) -> None:
@@ -171,18 +172,17 @@ class SiteRun(Run):
         """
         self._same_batches.close()
         loaders = self.rounds.loaders
-        if self.rounds.format < 3:  # its machines continue to shuffle independently
+        if self.rounds.rules.first_edition:  # its machines continue to shuffle independently
             loaders = SiteLoaders(loaders.number, None)
             loaders.begin_at(self.rounds.loaders.began)
         order.for_transformers(loader, loaders)
 
     def share_evaluations(self) -> SharedEvaluations | None:
         """Begin to share the metrics of transformers, if the run does that. Collective, after :meth:`begin`."""
-        if self.rounds.self_check is None or self._options.closer is not None:
+        sharing = self.rounds.feature(MetricSharing)
+        if sharing is None or not self.rounds.rules.shares_evaluations:
             return None
-        evaluations = SharedEvaluations(self.rounds)
-        self._hooks.callback(evaluations.close)
-        return evaluations
+        return SharedEvaluations(sharing)
 
     @override
     def load_state_dict(self, state: State) -> None:
@@ -306,7 +306,7 @@ class SiteRun(Run):
         self.complete()
         with self._stopping():
             self.rounds.finish()
-            fits.finished()
+            launcher.finished()
             if load is not None:
                 load()
             self.rounds.after_last_hooks(all_have_written=load is not None)
@@ -314,7 +314,7 @@ class SiteRun(Run):
 
     @override
     def _fail(self, error: BaseException) -> None:
-        fits.failed(error)
+        launcher.failed(error)
         super()._fail(error)
 
 

@@ -17,10 +17,9 @@ from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import groups, relayed
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.processes import failure, rendezvous
+from lightning_dopt.processes import failure, launcher, rendezvous
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.strategies.base import machines
-from lightning_dopt.strategies.sites import hosted
 from lightning_dopt.topology import Complete, Hierarchical, Sites
 from lightning_dopt_command.relay import client
 
@@ -43,14 +42,14 @@ def is_address(plan: Any) -> bool:
 
 def is_site(plan: Any, url: Any) -> bool:
     """Return whether these arguments make the ranks one machine of a hosted run or at a bucket."""
-    return url is not None or is_address(plan) or (hosted.is_launched() and not is_relayed(plan, url))
+    return url is not None or is_address(plan) or (launcher.is_launched() and not is_relayed(plan, url))
 
 
 def is_relayed(plan: Any, url: Any) -> bool:
     """Return whether the ranks span the machines of ``dopt host`` and ``dopt join``, because the plan needs fixed ranks."""
     if url is not None or plan is None or is_address(plan) or not client.has_launcher():
         return False
-    if hosted.is_lockstep():
+    if launcher.is_lockstep():
         return True
     plan = as_part("attach", "plan", plan, Plan, plans.published())
     try:

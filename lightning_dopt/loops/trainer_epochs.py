@@ -9,8 +9,9 @@ from typing import Any
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.loops.loop import UserLoop
-from lightning_dopt.strategies.sites import schedules
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.machine import schedules
+from lightning_dopt.strategies.machine.features.self_check import SelfCheck
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
 
 
@@ -140,7 +141,7 @@ class TrainerEpochs:
 
     def _check_epoch(self) -> None:
         """Tell the self-check what this machine has read, if the epoch is over."""
-        check = self._rounds.self_check
+        check = self._rounds.feature(SelfCheck)
         if check is None or self._readers is None or not self.is_over:
             return
         args = self._trainer.args

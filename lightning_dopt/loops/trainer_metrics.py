@@ -12,38 +12,32 @@ from torch.utils.data import SequentialSampler
 
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.loops.order import innermost_sampler
-from lightning_dopt.sites.metrics.exchange import Merged, MetricExchange, Part
-from lightning_dopt.sites.metrics.roster import Profile, Roster
+from lightning_dopt.sites.features.metrics.exchange import Merged, Part
+from lightning_dopt.sites.features.metrics.roster import Profile
 from lightning_dopt.sites.patience import LONGEST_WAIT
-from lightning_dopt.strategies.sites.datasets import keyed_hash
-from lightning_dopt.strategies.sites.metrics.shared import LEAVE_SECONDS
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.machine.datasets import keyed_hash
+from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 
 _TIMES = ("_runtime", "_per_second", "_time")
 """The ends of the names of metrics that describe a machine."""
 
 
 class SharedEvaluations:
-    """The evaluations of one ``train``, on every rank. All methods but :meth:`close` are collective.
+    """The evaluations of one ``train``, on every rank. All methods are collective.
 
     Args:
-        rounds: The rounds of a machine that has joined its run.
+        sharing: The feature of a machine that has joined its run.
     """
 
-    # On rank 0 only:
-    _roster: Roster
-    _exchange: MetricExchange
-
-    def __init__(self, rounds: SiteRounds) -> None:
-        self._rounds = rounds
+    def __init__(self, sharing: MetricSharing) -> None:
+        self._sharing = sharing
+        self._rounds = sharing.rounds
         self._has_announced = self._is_open = self._has_explained = False
         self._datasets = 1
-        rounds.run(self._start)
+        self._rounds.run(self._start)
 
     async def _start(self) -> None:
-        self._roster = Roster(self._rounds.site.entry)
-        self._exchange = MetricExchange(self._roster)
-        self._roster.tasks.spawn(self._roster.beat())
+        self._sharing.open()
 
     def merged(self, loader: Any, metrics: dict[str, Any], samples: int, prefix: str) -> dict[str, Any]:
         """Return the metrics of one data set of an evaluation, as means over the machines that follow their samples."""
@@ -55,11 +49,12 @@ class SharedEvaluations:
 
         async def merge() -> Merged:
             site = rounds.site
+            roster = self._sharing.roster
             if data is not None:
-                await self._roster.attempt(self._roster.announce(Profile(site.options.name, data)), LONGEST_WAIT)
+                await roster.attempt(roster.announce(Profile(site.options.name, data)), LONGEST_WAIT)
             if begins:
-                await self._exchange.begin(2 * rounds.loop.step, rounds.has_last_model, site.model_id)
-            return await self._exchange.merge(keyed_hash("", prefix), [samples, own], _means)
+                await self._sharing.exchange.begin(2 * rounds.loop.step, rounds.has_last_model, site.mode.model_id)
+            return await self._sharing.exchange.merge(keyed_hash("", prefix), [samples, own], _means)
 
         result = rounds.run(merge)
         self._datasets = result["datasets"]
@@ -82,16 +77,11 @@ class SharedEvaluations:
         """Tell the other machines that this evaluation has no further data set."""
 
         async def end() -> None:
-            self._exchange.end(self._datasets)
+            self._sharing.exchange.end(self._datasets)
 
         if self._is_open:
             self._is_open = False
             self._rounds.run(end)
-
-    def close(self) -> None:
-        """Tell the other machines not to wait for this one."""
-        if self._rounds.leader.background is not None:
-            self._rounds.leader.background.run(self._roster.leave(LEAVE_SECONDS))
 
 
 def _is_shared(name: str, value: Any) -> bool:

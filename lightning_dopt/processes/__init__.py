@@ -9,6 +9,8 @@ A failure is **secondary** if the failure of another rank has caused it.
   rank into the error, and ``hangs`` names it before a timeout. ``survivors`` has collectives that continue without it.
 * Signals: ``stop_signal`` lets all ranks stop after the same step, which ``stop_step`` finds if the next sync is far away.
   ``acknowledge`` tells the user at once that the signal has arrived.
+* Under ``dopt host`` and ``dopt join``: ``launcher`` speaks to those commands, and ``save_times`` plans the saves for a restart.
+  With fixed ranks, ``hosted_nodes`` makes nodes of the machines, and ``pauses`` finds a common step to save or stop.
 """
 
 __all__: list[str] = []

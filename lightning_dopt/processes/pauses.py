@@ -9,14 +9,13 @@ from datetime import timedelta
 
 from lightning_dopt.comm import relayed
 from lightning_dopt.comm.relayed.stores import LauncherStore
+from lightning_dopt.processes import launcher
+from lightning_dopt.processes.save_times import SaveTimes
 from lightning_dopt.processes.stop_step import StepAgreement
-from lightning_dopt_command.relay import client
 
 SAVE, STOP = "save", "stop"
-COST = 0.02
-"""Largest part of the time that the saves may take."""
-SHORTEST, USUAL = 10.0, 600.0
-"""Seconds between two saves. The pause grows with the time that the fit has trained, which spares the disk."""
+SHORTEST = 10.0
+"""Fewest seconds between two saves."""
 _LOOK_SECONDS = 1.0
 
 
@@ -40,14 +39,9 @@ class Pauses:
         self._rank = rank
         self._size = size
         self._timeout = timeout
-        self._began = self._looked = time.monotonic()
-        self._due = float("inf")
+        self._looked = time.monotonic()
+        self.times = SaveTimes(SHORTEST)
         self._listen(step)
-
-    def plan_save(self, seconds: float) -> None:
-        """Plan the next save, given the time that one takes."""
-        now = time.monotonic()
-        self._due = now + max(seconds / COST, SHORTEST, min((now - self._began) / 4, USUAL))
 
     def after_step(self, step: int) -> str:
         """Return :data:`SAVE`, :data:`STOP` or nothing. Every rank calls this once after each step."""
@@ -72,9 +66,9 @@ class Pauses:
         now = time.monotonic()
         if now - self._looked >= _LOOK_SECONDS:
             self._looked = now
-            if client.ask("is_stopped"):
+            if launcher.is_stopped():
                 return STOP
-        return SAVE if now >= self._due else ""
+        return SAVE if self.times.is_due else ""
 
     def _listen(self, step: int) -> None:
         """Begin the agreement on the first pause after a step."""

@@ -8,7 +8,8 @@ Terms
 * A **fragment** is a part of the model that is sent in one round. It is stored in **pieces**.
   A **period** is the number of steps in which all fragments are sent once, and an **interval** that between two rounds.
 * An **offer** is a small object in which a site announces its change, with its samples and the record that it started from.
-* The **record** of a round lists the offers that count, and their weights. The site that writes it is the **closer**.
+* The **record** of a round lists the offers that count, and their weights. The site that writes it is the **round leader**, which
+  options and stored keys call the closer.
   The last record that a site has applied is its **head**.
 * A **snapshot** holds the anchors and the state of the outer optimizer after one record.
 * Weights are **written** if the user's code has overwritten them. They are sent as they are, and not as a change.
@@ -36,31 +37,31 @@ next round to fit the link. A slow site then offers **ahead**, for all rounds th
 Under a launcher, each record has the run's **calendar**: the steps at which its epochs end, and whether it has ended.
 
 A site joins from its own copy or a snapshot, and replays the records after it. A site that cannot reach the store takes rounds
-**alone**, and a later record averages its model with the run's.
+**offline**, and **rejoins** with a record that averages its model with the run's.
 
 Modules
 -------
 
-Start with ``site``, which a training loop calls, and then read ``rounds``.
+Start with ``site``, which a training loop calls, and then read ``modes`` and ``rounds``.
 
 ==================  ===========================================================================================
-a site              ``site``, ``options``, ``member`` (its identity), ``steps``, ``live``
-joining             ``joining`` (checks, and a number), ``start`` (the first model), ``shortcuts``
+a site              ``site``, ``modes``, ``options``, ``member`` (its identity), ``steps``, ``live``, ``presence``
+what a run has      ``rules`` (by its format), ``features/`` (calendar, untrained tensors, variates and others)
+joining             ``joining`` (checks, and a number), ``agreement`` (on the model), ``start``, ``shortcuts``
 a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``
-rules of a closer   ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
+the round leader    ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
-untrained tensors   ``untrained``, ``states``; ``freezing``, ``added`` and ``unmoved`` for a changing set
-epochs and the end  ``gathering`` (the start of the calendar), ``metrics/`` (validations, and the best checkpoint)
-the self-check      ``outcome/``
+a changing set      ``freezing``, ``added``, ``unmoved``; ``states`` for tensors without anchors
 speed               ``pace``, ``heartbeats``, ``forecast``
-snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``, ``own_copy``
-a silent store      ``patience``, ``outages``, ``alone``, ``reunion``, ``differences``
+snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``
+a machine's copy    ``own_copy``, ``keeping``
+a silent store      ``patience``, ``alone`` (its own model), ``reunion`` (rejoining), ``differences``
 ``dopt export``     ``model``, ``stored_plan``
 event loop          ``background``, ``tasks``
 ==================  ===========================================================================================
 
 The protocol is written as coroutines, which run in a background thread, or on a virtual clock in tests. It knows no Lightning;
-:mod:`lightning_dopt.strategies.sites` connects it with a training loop.
+:mod:`lightning_dopt.strategies.machine` connects it with a training loop.
 
 The stores and the format of the log need no torch, and are in :mod:`lightning_dopt_command.store`.
 """

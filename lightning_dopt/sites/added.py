@@ -122,3 +122,8 @@ def names_at(positions: Collection[int], fragments: Iterable[FlatFragment]) -> l
 def added_since(fragments: Sequence[FlatFragment], step: int) -> bool:
     """Return whether the offers for the round of a step lack one of these fragments."""
     return any(isinstance(fragment, AddedFragment) and fragment.since >= step for fragment in fragments)
+
+
+def names_in(layout: Layout, fragments: Iterable[FlatFragment]) -> list[str]:
+    """Return the names of the weights that were added after the start of the run, given all fragments of a model."""
+    return [name for fragment in list(fragments)[layout.first_count :] for name in fragment.names]

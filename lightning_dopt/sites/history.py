@@ -9,7 +9,6 @@ from dataclasses import replace
 from itertools import count
 
 from lightning_dopt.errors import as_refusal
-from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import DamagedError
 from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_after
 
@@ -39,20 +38,20 @@ class History:
     Args:
         member: This site.
         initial: The anchors, with this site's own initial weights.
-        on_record: Called with each result that is applied.
     """
 
     head: Record
     round: Round
     """The round after :attr:`head`."""
 
-    def __init__(
-        self, member: Member, initial: dict[FlatFragment, Anchor], on_record: Callable[[Result], None]
-    ) -> None:
+    def __init__(self, member: Member, initial: dict[FlatFragment, Anchor]) -> None:
         self.member = member
         self.client = member.client
         self.anchors = initial
-        self.on_record = on_record
+        self.on_record: Callable[[Result], None] = lambda result: None
+        """Called with each result that is applied."""
+        self.has_calendar = False
+        """Whether this site ends with the run's calendar."""
         self.reloads = 0
         """Times that the anchors differed from those of the other sites."""
         self.pretrained: Callable[[], Lookup] = lambda: pretrained.nothing
@@ -74,21 +73,8 @@ class History:
     @property
     def stopped(self) -> bool:
         """Whether no round follows: ``dopt stop`` has ended the run, or it has reached the end of its calendar."""
-        is_over = self.head.stopped or (self.head.ends_run and self.member.progress is not None)
+        is_over = self.head.stopped or (self.head.ends_run and self.has_calendar)
         return is_over and self.head != self.continues
-
-    @property
-    def calendar(self) -> Calendar | None:
-        """The calendar after :attr:`head`; ``None`` if this site follows none."""
-        if self.member.progress is None:
-            return None
-        return self.member.calendar_after(self.head)
-
-    def report(self, has_ended: bool = False) -> LoopReport | None:
-        """Return this site's report for its next offer."""
-        if self.member.progress is None:
-            return None
-        return self.member.report(self.calendar, has_ended)
 
     async def begin(self, creator: bool, saved: Saved | None = None) -> None:
         """Start the run from this site's weights if no site has, and load its present state, from a ``saved`` one on."""

@@ -23,6 +23,7 @@ from lightning_dopt_command.store.log import FORMAT, FOUNDER, MODEL, RUN, open_r
 from lightning_dopt_command.store.stores import FolderStore, NoCreateError, Store
 
 from .options import OWNER, SiteOptions
+from .rules import Rules
 
 T = TypeVar("T")
 
@@ -79,14 +80,13 @@ class RunEntry:
     """The random part of its name in this start."""
     defaults: int | None = field(default=None, kw_only=True)
     """The format of checkpoints with the defaults that the run's plan has, if these are not the present ones."""
-    format: int = field(default=FORMAT, kw_only=True)
-    """The format of the run."""
+    rules: Rules = field(default=Rules.of(FORMAT, SiteOptions("any")), kw_only=True)
     founder: str | None = field(default=None, kw_only=True)
     """The name of the site that trains at the host, if one does."""
     copy: Client | None = field(default=None, kw_only=True)
     """Reads this machine's own copy of the run, if it has entered by that because the store is silent."""
     key: str = field(default="", kw_only=True, repr=False)
-    """The run's key for hashes of samples and texts, from format 4 on."""
+    """The run's key for hashes of samples and texts; see :attr:`Rules.hides_texts`."""
     has_waited: bool = field(default=False, kw_only=True)
     """Whether it has said that it waits for the machines that start together."""
 
@@ -99,11 +99,6 @@ class RunEntry:
     def hosts(self) -> bool:
         """Whether this site trains at the host."""
         return self.founder == self.options.name
-
-    @property
-    def has_calendar(self) -> bool:
-        """Whether epochs and the end belong to the run. Without a launcher, and in earlier runs, each site has its own."""
-        return self.format >= 3 and self.options.folder is not None
 
     @property
     def may_found(self) -> bool:
@@ -159,14 +154,14 @@ async def enter(
         run = await _reach_or_open_copy(entry)
     if run is None:
         run = await _open_or_create_run(entry, plan)
-    entry.format = run["format"]
-    entry.key = run["key"] if entry.format >= 4 else ""
+    entry.rules = Rules.of(run["format"], options)
+    entry.key = run["key"] if entry.rules.hides_texts else ""
     entry.defaults = _match_plan(store.url, run, plan)
     for option in ("shares", "closer"):
         own = getattr(options, option)
         if run[option] != own:
             raise RefusalError(f"{OWNER}({option}={own!r}): the run at {store.url} has {option}={run[option]!r}")
-    if options.weight is not None and entry.format < 4:
+    if options.weight is not None and not entry.rules.weighs_data:
         client.warn(
             "weight has no effect, since the run began with an earlier release, which weighs machines by their samples"
         )

@@ -67,6 +67,23 @@ class Live:
         """Whether any fragment has changed since it was last sent."""
         return any(work.samples or work.written for work in self.work.values())
 
+    def stepped(self) -> None:
+        """Count an optimizer step."""
+        for work in self.work.values():
+            work.steps += 1
+
+    def trained(self, samples: float, loss: float) -> None:
+        """Count samples, and note their mean loss."""
+        if samples:
+            self.loss = loss
+        for work in self.work.values():
+            work.samples += samples
+
+    def overwritten(self) -> None:
+        """Note that the user's code has overwritten the weights."""
+        for fragment in self.fragments:
+            self.work[fragment].written = True
+
     def take_work(self, fragments: Sequence[FlatFragment]) -> FragmentWork:
         """Return the work of fragments that are sent together, and count it from zero again."""
         work = self.work[fragments[0]]
@@ -158,7 +175,7 @@ class Live:
         await self.restart(anchors)
 
     async def state_of(self, anchor: Anchor, copies: bool, copies_live: bool) -> dict[str, Any]:
-        """Return what only this site has of a fragment; see :meth:`~.site.Site.state_dict`."""
+        """Return what only this site has of a fragment; see :meth:`~.modes.Mode.state_dict`."""
         fragment = anchor.fragment
         work = self.work[fragment]
         differs_from_anchor = work.steps > 0 or work.written or not isinstance(fragment.merge, Replace)

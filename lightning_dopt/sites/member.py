@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from lightning_dopt_command.store.calendar import ON_REQUEST, Calendar, LoopReport
+from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.client import Busy
 from lightning_dopt_command.store.log import Offer, OfferKey, Record, at
 
@@ -42,8 +42,6 @@ class Member(RunEntry):
     """The time in which pieces of offers travel to or from this site."""
     returned_models: dict[int, list[Blob]] = field(default_factory=dict)
     """The model that this site has last uploaded after training alone, by the step in its key."""
-    progress: LoopReport | None = None
-    """The last report of its loop; ``None`` if it does not follow a calendar."""
     openings: dict[int, Calendar] = field(default_factory=dict)
     """The calendar with which it has begun or continued the run, by the step of the record before."""
     unfrozen: list[Blob] = field(default_factory=list)
@@ -59,9 +57,14 @@ class Member(RunEntry):
     """The size of a snapshot up to which a model travels whole. The rules for larger ones measure in this unit."""
 
     @property
+    def may_train_offline(self) -> bool:
+        """Whether it continues while the store is silent. A robust plan trusts no single site."""
+        return self.rules.trains_offline and not self.layout.robust
+
+    @property
     def is_large(self) -> bool:
         """Whether whole models are kept off the link."""
-        return self.format >= 3 and self.layout.snapshot_bytes > self.small_bytes
+        return self.rules.compacts_large_models and self.layout.snapshot_bytes > self.small_bytes
 
     @property
     def compacts(self) -> bool:
@@ -96,32 +99,14 @@ class Member(RunEntry):
         """Return the calendar that holds after a record."""
         return self.openings.get(record.step, record.calendar)
 
-    def report(self, calendar: Calendar | None = None, has_ended: bool = False) -> LoopReport:
-        """Return :attr:`progress` as an offer has it, without the decisions that the calendar knows."""
-        assert self.progress is not None
-        report = replace(self.progress, hosts=self.hosts)
-        if calendar is None or report.decided_at <= calendar.decided_at or not report.decisions:
-            report = replace(report, decisions="", decided_at=0)
-        if calendar is not None and has_ended and self.ends_run(calendar):
-            return report
-        return replace(report, ends="")
-
     def with_data(self, offer: Offer) -> Offer:
         """Add to an offer what its weight follows. Runs of earlier formats weigh all offers by their samples."""
-        if self.format < 4:
+        if not self.rules.weighs_data:
             return offer
         weight = self.options.weight
         if isinstance(weight, str):
             return replace(offer, data=weight, ranks=self.ranks)
         return replace(offer, data=self.data, ranks=self.ranks, data_weight=weight or 0.0)
-
-    def ends_run(self, calendar: Calendar) -> bool:
-        """Return whether the run ends if this machine does: it is the first one, or has reached the first one's limits."""
-        if self.progress is None:
-            return False
-        if self.number == calendar.first:
-            return True
-        return self.progress.limits == calendar.script.limits and self.progress.ends != ON_REQUEST
 
     async def message(self, offer: Offer, piece: StoredPiece) -> Tensor:
         """Download a piece of an offer.

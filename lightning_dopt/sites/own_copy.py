@@ -19,7 +19,6 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt_command.store import log
-from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.client import Client, DamagedError, now
 from lightning_dopt_command.store.log import Record, at, parse_record, step_of, to_json
 from lightning_dopt_command.store.stores import FolderStore
@@ -219,10 +218,8 @@ class OwnCopy:
                 self._warn(error)
                 return
 
-    async def save(
-        self, anchors: Iterable[Anchor], step: int, apart: Apart | None, calendar: Calendar | None, head: Record
-    ) -> None:
-        """Take the state of the anchors, and write it in the background."""
+    async def save(self, anchors: Iterable[Anchor], record: Record, apart: Apart | None, head: Record) -> None:
+        """Take the state of the anchors, and write it in the background with the ``record`` of the copy."""
         await self.wait()
         began = now()
         blobs = await snapshots.blobs_of(anchors, self._client.warn)
@@ -230,7 +227,6 @@ class OwnCopy:
         # The counts are copied now, since later rounds change them during the write.
         if apart is not None:
             notes[_APART] = to_json(asdict(apart))
-        record = Record(step, head.digest, reached=step, calendar=calendar)
         self._writing = self.tasks.spawn(self._write(blobs, record, notes, began))
 
     async def save_state(self, step: int, name: str, tensors: Mapping[str, Tensor]) -> None:

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from lightning_dopt_command.store.client import now
 
-from .member import Member
 from .pace import Pace
 
 T = TypeVar("T")
@@ -25,13 +24,6 @@ class SilentStoreError(Exception):
 
     def __init__(self, task: asyncio.Future[Any]) -> None:
         self.task = task
-
-
-def may_train_alone(member: Member) -> bool:
-    """Return whether a site may train alone. Options may ask it to wait, and a robust plan trusts no single site."""
-    options = member.options
-    waits = not options.pace or options.min_sites > 1 or options.closer is not None
-    return member.format > 1 and not waits and not member.layout.robust
 
 
 class Patience:
@@ -60,9 +52,9 @@ class Patience:
         """Wait for as long as the store answers, and at least for so many seconds.
 
         Raises:
-            CutOffError: the work continues in the background.
+            SilentStoreError: the work continues in the background.
         """
-        if not may_train_alone(self.pace.member):
+        if not self.pace.member.may_train_offline:
             return await work
         task = asyncio.ensure_future(work)
         began = now()

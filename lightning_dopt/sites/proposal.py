@@ -38,7 +38,7 @@ class Proposal:
         self.round = self.layout.round_after(parent)
         self.asking = asking
         self.screen = Screen(parent.usual, self.round.fragments, self.layout.rounds_per_period)
-        if member.format >= 3:
+        if member.rules.screens_changes:
             offers = self.screen.checked(offers, self.step)
         self.offers = offers
         self.on_time = [offer for offer in offers if offer.step == self.step]
@@ -83,12 +83,11 @@ class Proposal:
         if self._needs_snapshot(record):
             fastest_uploader = max(self.counted_on_time, key=lambda offer: offer.upload, default=self.own)
             record = replace(record, snapshot=fastest_uploader.site, tail_rounds=0, tail_bytes=0)
-        # Sites of earlier releases could not read the newer fields.
-        if self.member.format < 2:
+        if not self.member.rules.extends_records:
             return record
-        record = self._with_format_2(record)
-        if self.member.format >= 3:
-            record = self._with_format_3(record)
+        record = self._with_setting(record)
+        if self.member.rules.screens_changes:
+            record = self._with_sizes(record)
         return replace(record, calendar=self._calendar(record))
 
     def _calendar(self, record: Record) -> Calendar | None:
@@ -158,7 +157,7 @@ class Proposal:
             return False
         return record.tail_rounds >= closing.SNAPSHOT_ROUNDS and record.tail_bytes >= self.layout.snapshot_bytes
 
-    def _with_format_2(self, record: Record) -> Record:
+    def _with_setting(self, record: Record) -> Record:
         """Add the samples, the returning site, the setting of the next round, and the arguments of the outer step."""
         layout = self.layout
         # The offers of each fragment count the same samples again.
@@ -183,7 +182,7 @@ class Proposal:
         without_momentum = tuple(name for fragment in self.round.fragments for name in fragment.without_momentum)
         return replace(record, samples=samples, without_momentum=without_momentum)
 
-    def _with_format_3(self, record: Record) -> Record:
+    def _with_sizes(self, record: Record) -> Record:
         """Add the usual size of changes, and what sites need to find their cheapest way into the run."""
         returns = dict(self.parent.last_returns)
         if self.returning is not None:

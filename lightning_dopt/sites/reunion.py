@@ -243,9 +243,8 @@ class Reunion:
             reached=history.head.reached if offer.problem else self.counter.step,
             parent=history.head.digest,
             fingerprint=history.fingerprint(),
-            progress=history.report(),
         )
-        record, result = await self.sender.round(offer, {})
+        record, result = await self.sender.round(self.sender.with_features(offer), {})
         await history.apply(record, result)
         await asyncio.sleep(0)
         if record.returned != offer.site:

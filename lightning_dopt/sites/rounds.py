@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 
@@ -20,6 +20,7 @@ from lightning_dopt_command.store.log import Offer, Record
 
 from .anchors import fingerprint
 from .data_sets import DataSetNotice
+from .features.base import SiteFeature
 from .fragments import FlatFragment
 from .freezing import Freezing
 from .layout import Round
@@ -29,7 +30,7 @@ from .patience import Patience
 from .payoff import PayoffNotice
 from .sender import OfferSender, Outcome
 from .snapshot_writer import SnapshotWriter
-from .standing import Standing
+from .standing import Company, Standing
 from .steps import StepCounter
 
 LONGEST_TAIL = 180.0
@@ -58,9 +59,12 @@ class StoreRounds:
         live: The live tensors.
         pace: Pace of this site, with its history and its tasks.
         standing: Follows this site's offers.
+        features: The features of the site.
     """
 
-    def __init__(self, counter: StepCounter, live: Live, pace: Pace, standing: Standing) -> None:
+    def __init__(
+        self, counter: StepCounter, live: Live, pace: Pace, standing: Standing, features: Sequence[SiteFeature]
+    ) -> None:
         self.counter = counter
         self.live = live
         self.pace = pace
@@ -69,7 +73,10 @@ class StoreRounds:
         self.member = pace.member
         self.client = pace.client
         self.layout = pace.member.layout
-        self.sender = OfferSender(pace, standing)
+        self.features = features
+        standing.fitted = self.layout.fitted
+        self.company = Company(self.member.number, self.layout.rounds_per_period, self.client.say, self.member.founder)
+        self.sender = OfferSender(pace, standing, features)
         self.snapshots = SnapshotWriter(pace.history, pace.tasks)
         self.patience = Patience(pace)
         self.freezing = Freezing(pace.history, pace.tasks)
@@ -112,7 +119,7 @@ class StoreRounds:
         """Apply all pending rounds, and take part in the next round of each fragment that has changed since."""
         while self.pending:
             await self._apply()
-        while not self.history.stopped and (self._needs_last_round(self.history.round.earlier) or self._awaits_end()):
+        while not self.history.stopped and self._needs_further_round():
             await self._send(self.history.round)
             await self._apply()
 
@@ -125,7 +132,7 @@ class StoreRounds:
         fragments = due.fragments
         if any(pending.fragments == fragments for pending in self.pending):
             # The last change of these fragments is still pending, so this offer only says that the site is there.
-            outcome = self._start(self._offer(due, FragmentWork(), ()), {})
+            outcome = self._start(self.sender.with_features(self._offer(due, FragmentWork(), ())), {})
             self.pending.append(PendingRound(fragments, FragmentWork(), None, outcome))
             return
 
@@ -139,8 +146,7 @@ class StoreRounds:
         if not self.ended:
             await self.freezing.follow_run()
             offer = replace(offer, adds=self.freezing.can_add(may_wait=not self.pending))
-        if self.sender.variates is not None:
-            offer = self.sender.variates.before_send(offer, fragments)
+        offer = self.sender.with_features(offer, fragments)
         self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values), offer.still))
 
     async def _own_steps(self, due: Round) -> None:
@@ -178,7 +184,6 @@ class StoreRounds:
             newcomer=work.written and self.wrote_as_newcomer,
             parent=self.history.head.digest,
             fingerprint=anchor_values,
-            progress=self.history.report(self.ended),
         )
         offer = self.member.with_data(offer)
         if not self.layout.fitted:
@@ -222,8 +227,9 @@ class StoreRounds:
         self._note_result(own)
         if pending.sent is not None:
             self.freezing.compare(pending.still, record, pending.fragments)
-            if self.sender.variates is not None and outcome.result is not None:
-                await asyncio.to_thread(self.sender.variates.received, outcome.result, self.member.site)
+            if outcome.result is not None:
+                for feature in self.features:
+                    await feature.after_record(outcome.result)
 
         # This comes before the outer step, since it may copy the old anchors.
         sent = self._values_at_send(pending)
@@ -259,10 +265,10 @@ class StoreRounds:
         self._payoff.on_applied(record)
         self._data_sets.on_applied(record)
 
-    def clear_variates(self) -> None:
-        """Forget the control variates, if this site has any."""
-        if self.sender.variates is not None:
-            self.sender.variates.clear()
+    def reset_features(self) -> None:
+        """Call :meth:`SiteFeature.reset`."""
+        for feature in self.features:
+            feature.reset()
 
     async def _reset(self) -> None:
         """Continue from the anchors in all fragments: bad weights have spread, and would spoil a restored one again."""
@@ -270,7 +276,7 @@ class StoreRounds:
             await self.live.reset(self.history.anchors)
         else:
             await self.live.restart(self.history.anchors)
-        self.clear_variates()
+        self.reset_features()
         self.standing.reset(self.member.options.name, self.counter.step)
 
     def _anchors_before_merge(self, pending: PendingRound, record: Record) -> dict[FlatFragment, Tensor]:
@@ -351,16 +357,10 @@ class StoreRounds:
         needs_its_fragments = len(self.pending) + len(self._rounds_during_next_step()) > self.layout.rounds_per_period
         return needs_its_fragments or self.pending[0].outcome.done()
 
-    def _awaits_end(self) -> bool:
-        """Return whether the run ends with this site, so that it stays until all others have sent their last changes."""
-        calendar = self.history.calendar
-        head = self.history.head
-        if calendar is None:
-            return False
-        if not calendar.ended:
-            return self.member.ends_run(calendar) and self.pace.has_stepped
-        # A loop that counts its own steps cannot be ended.
-        return any(not offer.done and offer.number in calendar.readers for offer in head.on_time.values())
+    def _needs_further_round(self) -> bool:
+        if self._needs_last_round(self.history.round.earlier):
+            return True
+        return any(feature.needs_round() for feature in self.features)
 
     def _needs_last_round(self, last_sent: int) -> bool:
         """Return whether this site, at its end, has to take part in a round of fragments that were last sent at a step."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,13 +18,13 @@ from lightning_dopt_command.store.log import Offer, Record, at, read_record, to_
 from . import anchors, snapshots, trees, unmoved
 from .closer import Closer
 from .closing import Timing
-from .fragments import FlatFragment
+from .features.base import Listener, SiteFeature, attachment_key
+from .fragments import FlatFragment, StoredPiece
 from .layout import Round
 from .member import Messages
 from .pace import Pace
 from .results import Result
 from .standing import Standing
-from .variates import SiteVariates, report_key
 
 REWRITES = 2
 """Times that a site uploads a piece again which the store has cut or dropped."""
@@ -56,9 +56,10 @@ class OfferSender:
     Args:
         pace: Pace of this site, with its history and its tasks.
         standing: This site's standing, which is told of each offer.
+        features: The features of the site.
     """
 
-    def __init__(self, pace: Pace, standing: Standing) -> None:
+    def __init__(self, pace: Pace, standing: Standing, features: Sequence[SiteFeature]) -> None:
         self.pace = pace
         self.standing = standing
         self.history = pace.history
@@ -68,8 +69,14 @@ class OfferSender:
         """Bytes of the messages that this site has encoded."""
         self.on_send: list[Callable[[Collection[FlatFragment]], OnEncoded | None]] = []
         """Hooks that get the fragments of each send while training still waits. They may ask for the messages."""
-        self.variates: SiteVariates | None = None
+        self.features = features
         self._upload: asyncio.Future[None] | None = None
+
+    def with_features(self, offer: Offer, fragments: Sequence[FlatFragment] = ()) -> Offer:
+        """Let the features add to an offer with the change of some fragments."""
+        for feature in self.features:
+            offer = feature.before_send(offer, fragments)
+        return offer
 
     async def round_after(
         self, earlier: asyncio.Future[Outcome | None], offer: Offer, live: dict[FlatFragment, Tensor], last: float
@@ -143,13 +150,14 @@ class OfferSender:
 
         if record is not None:
             if not is_too_old:
-                self._start_upload(offer, pieces, messages)
+                self._start_upload(offer, pieces, messages, {})
             return Outcome(record, await self.history.result(record, messages, parent))
 
-        report = None
-        if pieces and offer.reports and self.variates is not None:
-            report = await asyncio.to_thread(self.variates.report, due.fragments)
-        uploaded = self._start_upload(offer, pieces, messages, report)
+        attachments: dict[str, bytes] = {}
+        if pieces:
+            for feature in self.features:
+                attachments |= await feature.attachments(offer, due.fragments)
+        uploaded = self._start_upload(offer, pieces, messages, attachments)
         closer = Closer(self.member, parent, offer, messages, self._timing(is_early), self.pace.heartbeats)
         record = await closer.record(uploaded)
         result = await self._result(record, messages, parent, due)
@@ -163,12 +171,13 @@ class OfferSender:
         return Outcome(record, result)
 
     async def _result(self, record: Record, messages: Messages, parent: Record, due: Round) -> Result | None:
-        """Download the result of a round, and beside it the reports for the control variates."""
-        if self.variates is None or not any(offer.reports for offer in record.counted):
+        """Download the result of a round, and beside it what the features need."""
+        downloads = [work for feature in self.features for work in feature.downloads(record, due.fragments)]
+        if not downloads:
             return await self.history.result(record, messages, parent)
-        reports = self.variates.read_reports(record, due.fragments)
-        result, _ = await asyncio.gather(self.history.result(record, messages, parent), reports)
-        return result
+        result = asyncio.ensure_future(self.history.result(record, messages, parent))
+        await asyncio.gather(result, *downloads)
+        return result.result()
 
     def _timing(self, is_early: bool) -> Timing:
         timing = self.pace.timing()
@@ -202,24 +211,32 @@ class OfferSender:
             anchor = self.history.anchors[fragment]
             if not anchor.is_finite(flat, offer.written):
                 return replace(offer, problem=log.NOT_FINITE), {}
-            on_decoded = None if self.variates is None else self.variates.listener(fragment)
-            pieces, square = anchor.encode(flat, offer, due, self.member.number, on_decoded)
+            pieces, square = anchor.encode(flat, offer, due, self.member.number, self._listener(fragment))
             messages |= pieces
             total += square
-            if self.member.format >= 3 and not offer.written:
+            if self.member.rules.screens_changes and not offer.written:
                 ranges += unmoved.ranges(fragment, anchor.values, flat)
         if not total < 1e200:  # also NaN; Offer.parse refuses norms from 1e100 on
             return replace(offer, problem=log.NOT_FINITE), {}
-        if self.member.format >= 3:
+        if self.member.rules.screens_changes:
             offer = anchors.with_sizes(replace(offer, rate=self.member.rate), self.history.anchors, live)
         return replace(offer, norm=math.sqrt(total), unmoved=" ".join(ranges)), messages
 
+    def _listener(self, fragment: FlatFragment) -> Listener | None:
+        listeners = [listener for feature in self.features if (listener := feature.listener(fragment))]
+
+        def tell_all(piece: StoredPiece, decoded: Tensor) -> None:
+            for listener in listeners:
+                listener(piece, decoded)
+
+        return tell_all if listeners else None
+
     def _start_upload(
-        self, offer: Offer, pieces: dict[int, Tensor], messages: Messages, report: bytes | None = None
+        self, offer: Offer, pieces: dict[int, Tensor], messages: Messages, attachments: Mapping[str, bytes]
     ) -> asyncio.Future[None]:
         # The upload gets a dictionary of its own, since the result removes each piece that it has combined.
         upload = _OfferUpload(self.pace, offer, dict(pieces), messages)
-        uploaded = self.pace.tasks.spawn(upload.run(report))
+        uploaded = self.pace.tasks.spawn(upload.run(attachments))
         if pieces:
             self._upload = uploaded
         return uploaded
@@ -241,15 +258,16 @@ class _OfferUpload:
         self._nbytes = sum(map(len, pieces.values()))
         self._count_bytes = self.client.progress(f"uploading its change for step {offer.step}", self._nbytes)
 
-    async def run(self, report: bytes | None) -> None:
+    async def run(self, attachments: Mapping[str, bytes]) -> None:
         pace = self.pace
         began = now()
         # The pieces come first, since the offer says that they exist.
         pieces = each(self._write_piece, self._numbers, min(snapshots.UPLOADS, len(self.pieces)))
-        if report is None:
-            await pieces
+        others = [self.client.write(attachment_key(self.offer, name), content) for name, content in attachments.items()]
+        if others:
+            await asyncio.gather(pieces, *others)
         else:
-            await asyncio.gather(pieces, self.client.write(report_key(self.offer), report))
+            await pieces
         if self.pieces:
             seconds = max(now() - began, 1e-6)
             pace.upload_rate = self._nbytes / seconds

@@ -1,23 +1,24 @@
-"""The steps by which a site gets its first model: from the run, from its own copy, or from its time alone."""
+"""The steps by which a site gets its first model: from the run, from its own copy, or from its time offline."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt_command.store import log, stopping
+from lightning_dopt_command.store import stopping
 
 from . import joining, own_copy
 from .alone import Alone, Apart
 from .closing import BEATING_SITES
+from .features.base import SiteFeature
 from .history import History
 from .joining import RunEntry
 from .live import Live, tensors_of
 from .member import Member
 from .own_copy import Saved
-from .patience import may_train_alone
+from .steps import StepCounter
 
 _JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading the model
 
@@ -25,68 +26,138 @@ _JOINING_BEAT = 2.0  # seconds between the heartbeats of a site that is loading 
 class Resumed(NamedTuple):
     """The checkpoint from which a site starts."""
 
-    step: int
-    own: Mapping[str, Any] | None
-    """The site's state in it."""
-    is_of_run: bool
+    step: int = 0
+    """A new run begins there."""
+    own: Mapping[str, Any] | None = None
+    """From :meth:`~.modes.Mode.state_dict`. If the run has not moved since, the site continues exactly where it was."""
+    run: str | None = None
+    """The creator of the run that the checkpoint is of, if that is known."""
 
 
-async def copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved | None:
-    """Return this machine's copy of a run that it had joined, if it now hosts one that has no model yet.
+class Start:
+    """One start of a site, after it has agreed on the run's model.
 
-    Raises:
-        ValueError: the copy is of a model with another ``description``.
+    Args:
+        entry: Its entry into the run.
+        history: Its history, with anchors of its own.
+        model: The description of the run's model.
+        resumed: Its checkpoint.
+        wanted_since: The time from which this machine has wanted to train.
     """
-    if entry.founder != entry.options.name or await entry.client.names("rounds"):
+
+    def __init__(
+        self, entry: RunEntry, history: History, model: Mapping[str, Any], resumed: Resumed, wanted_since: float
+    ) -> None:
+        self.entry = entry
+        self.history = history
+        self.model = model
+        self.resumed = resumed
+        self.wanted_since = wanted_since
+        self.copy: Saved | None = None
+        """This machine's own copy of the run."""
+        self.is_offline = False
+        """Whether the store is silent, so that the anchors are those of that copy."""
+        self._is_of_run = resumed.run == model["creator"] or (resumed.run is None and resumed.own is not None)
+
+    async def load_anchors(self, features: Sequence[SiteFeature]) -> None:
+        """Load the run's present anchors. If the store is or falls silent, take those of this machine's own copy."""
+        history = self.history
+        self.copy = await own_copy.of_run(self.entry, self.model["creator"])
+        # The step of another run's checkpoint cannot be checked without the store.
+        may_use_copy = self._is_of_run or self.resumed.step <= self.model["start"]
+        if self.copy is None or not may_use_copy or not _allows_start(history.member, self.copy):
+            await self._load_run(features)
+        elif history.client.is_cut_off or not await _ends_before_silence(history, self._load_run(features)):
+            self.is_offline = await self._load_copy(self.copy)
+            if not self.is_offline:
+                await self._load_run(features)
+        for feature in features:
+            await feature.prepare(self)
+
+    async def _load_run(self, features: Sequence[SiteFeature]) -> None:
+        """Load from the store. Fitted rounds grow meanwhile, or a slow link could never catch up with them."""
+        await joining.confirm(self.entry)
+        history = self.history
+        member = history.member
+        created = self.model["creator"] == member.token
+        heartbeats = history.heartbeats
+        heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
+        beating = asyncio.ensure_future(
+            heartbeats.beat(step=lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)
+        )
+        try:
+            await history.begin(created, self.copy)
+            for feature in features:
+                await feature.download(self)
+        finally:
+            beating.cancel()
+        # Records never change, so `dopt stop --undo` shows only in the missing request.
+        if history.head.stopped and not await stopping.is_requested(history.client):
+            history.continues = history.head
+
+    async def _load_copy(self, copy: Saved) -> bool:
+        history = self.history
+        if not await history.continue_from(copy, as_placeholder=True):
+            return False
+        if history.head.calendar is None and copy.record.calendar is not None:
+            history.member.openings[history.head.step] = copy.record.calendar
+        self.entry.copy = copy.client
+        return True
+
+    async def load_live(self, live: Live, counter: StepCounter, features: Sequence[SiteFeature]) -> Alone | None:
+        """Set the live tensors and the step. Return the site's own model if it continues offline."""
+        history = self.history
+        if history.member.may_train_offline and not history.stopped:
+            own_model = await self._resume_offline(live, self.copy)
+            if own_model is not None:
+                counter.step = own_model.step
+                return own_model
+        step, own, _ = self.resumed
+        if await _continue_in_run(history, live, step, own):
+            assert own is not None
+            for feature in features:
+                if feature.name in own:
+                    feature.load_state_dict(own[feature.name])
+        counter.step = step
+        counter.jump_to(history.head.reached)
         return None
-    saved = await own_copy.newest(entry)
-    if saved is None or saved.record.step <= description["start"]:
-        return None
-    # The run keeps its codec of one bit, and with it the lengths of its messages.
-    if saved.model.get("rotates", False) != description["rotates"]:
-        description = description | {"pieces": saved.model["pieces"]}
-    try:
-        joining.check_model(saved.client, saved.model, description)
-    except RefusalError as error:
-        raise RefusalError(f"{error}; to host a new run, use a different --dir") from None
-    entry.client.say(
-        f"now hosting the run that it had joined, from its own copy of step {saved.record.step}; "
-        "for a new run, use a different --dir"
-    )
-    return saved
 
+    async def _resume_offline(self, live: Live, saved: Saved | None) -> Alone | None:
+        """Take up training offline, if the store is silent, or if this machine has work that the run lacks.
 
-async def load_run(
-    history: History, created: bool, saved: Saved | None, load_rest: Callable[[], Awaitable[None]]
-) -> None:
-    """Load the run's anchors and the rest. Fitted rounds grow meanwhile, or a slow link could never catch up with them."""
-    member = history.member
-    heartbeats = history.heartbeats
-    heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
-    beating = asyncio.ensure_future(
-        heartbeats.beat(step=lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)
-    )
-    try:
-        await history.begin(created, saved)
-        await load_rest()
-    finally:
-        beating.cancel()
-    # Records never change, so `dopt stop --undo` shows only in the missing request.
-    if history.head.stopped and not await stopping.is_requested(history.client):
-        history.continues = history.head
-
-
-async def load_run_or_copy(history: History, load: Callable[[], Awaitable[None]], saved: Saved | None) -> Saved | None:
-    """Await ``load``. If the store is or falls silent, begin from this machine's own copy instead, and return that."""
-    if saved is not None and _allows_start(history.member, saved):
-        if not history.client.is_cut_off and await _ends_before_silence(history, load()):
-            return None
-        if await history.continue_from(saved, as_placeholder=True):
-            if history.head.calendar is None and saved.record.calendar is not None:
-                history.member.openings[history.head.step] = saved.record.calendar
-            return saved
-    await load()
-    return None
+        The live tensors get the model that the machine had: that of its own copy, or that of its checkpoint if it is newer.
+        """
+        history = self.history
+        resumed = self.resumed
+        if saved is not None and not saved.is_damaged and saved.record.step >= resumed.step:
+            step = saved.record.step
+            apart = _work_to_bring(history, step, saved.apart, history.head.reached, self.is_offline)
+            if apart is None:
+                return None
+            anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
+            if not self.is_offline and not await saved.load(anchors):
+                del anchors
+                return await self._resume_offline(live, None)
+        else:
+            step = resumed.step
+            stored = (resumed.own or {}).get("apart")
+            apart = _work_to_bring(
+                history, step, Apart(**stored) if stored else None, history.round.following, self.is_offline
+            )
+            if apart is None or not self._is_of_run:
+                return None
+            anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
+            for fragment, anchor in anchors.items():  # the checkpoint has the weights, but no outer momentum
+                anchor.values.copy_(await live.read(fragment))
+        client = history.client
+        if self.is_offline:
+            client.warn(
+                f"{client.store.url} is unreachable; this machine trains on its own, from its copy of step {step}"
+            )
+        else:
+            client.say(f"continues from step {step}, up to which it had trained alone")
+        await live.weights.write(tensors_of(history.anchors | anchors))
+        return Alone(history.member.layout, anchors, apart, step)
 
 
 def _allows_start(member: Member, saved: Saved) -> bool:
@@ -94,7 +165,7 @@ def _allows_start(member: Member, saved: Saved) -> bool:
     # Only the store knows what has followed an end.
     if saved.head is None or saved.head.last or (calendar is not None and calendar.ended):
         return False
-    return may_train_alone(member)
+    return member.may_train_offline
 
 
 async def _ends_before_silence(history: History, work: Awaitable[None]) -> bool:
@@ -110,41 +181,7 @@ async def _ends_before_silence(history: History, work: Awaitable[None]) -> bool:
         task.cancel()
 
 
-async def resume_alone(
-    history: History, live: Live, saved: Saved | None, resumed: Resumed, is_away: bool
-) -> Alone | None:
-    """Take up training alone, if the store ``is_away``, or if this machine has work that the run lacks.
-
-    The live tensors get the model that the machine had: that of its own copy, or that of its checkpoint if it is newer.
-    """
-    if saved is not None and not saved.is_damaged and saved.record.step >= resumed.step:
-        step = saved.record.step
-        apart = _work_to_bring(history, step, saved.apart, history.head.reached, is_away)
-        if apart is None:
-            return None
-        anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
-        if not is_away and not await saved.load(anchors):
-            del anchors
-            return await resume_alone(history, live, None, resumed, is_away)
-    else:
-        step = resumed.step
-        stored = (resumed.own or {}).get("apart")
-        apart = _work_to_bring(history, step, Apart(**stored) if stored else None, history.round.following, is_away)
-        if apart is None or not resumed.is_of_run:
-            return None
-        anchors = {fragment: anchor.copy() for fragment, anchor in history.anchors.items()}
-        for fragment, anchor in anchors.items():  # the checkpoint has the weights, but no outer momentum
-            anchor.values.copy_(await live.read(fragment))
-    client = history.client
-    if is_away:
-        client.warn(f"{client.store.url} is unreachable; this machine trains on its own, from its copy of step {step}")
-    else:
-        client.say(f"continues from step {step}, up to which it had trained alone")
-    await live.weights.write(tensors_of(history.anchors | anchors))
-    return Alone(history.member.layout, anchors, apart, step)
-
-
-def _work_to_bring(history: History, step: int, apart: Apart | None, furthest: int, is_away: bool) -> Apart | None:
+def _work_to_bring(history: History, step: int, apart: Apart | None, furthest: int, is_offline: bool) -> Apart | None:
     """Return where a model of a step has parted from the run's; ``None`` if the site continues from the run's.
 
     ``furthest`` is the last step that the model can have if the store has all its rounds.
@@ -152,10 +189,10 @@ def _work_to_bring(history: History, step: int, apart: Apart | None, furthest: i
     head = history.head
     member = history.member
     if apart is not None:
-        return apart if is_away or _is_unmerged(history, step, apart) else None
+        return apart if is_offline or _is_unmerged(history, step, apart) else None
     samples_per_step = max(head.samples / max(head.reached - member.start, 1), 1.0)
     later_samples = (step - head.reached) * samples_per_step
-    if is_away:
+    if is_offline:
         return Apart(step, head.samples + later_samples)
     has_lost_rounds = step > furthest and member.options.folder is not None
     if has_lost_rounds:
@@ -175,8 +212,11 @@ def _is_unmerged(history: History, step: int, apart: Apart) -> bool:
     return True
 
 
-async def continue_in_run(history: History, live: Live, step: int, own: Mapping[str, Any] | None) -> None:
+async def _continue_in_run(history: History, live: Live, step: int, own: Mapping[str, Any] | None) -> bool:
     """Give the live tensors the anchors, or the values of a checkpoint at ``step`` if the run has not moved since.
+
+    Returns:
+        Whether the site continues exactly.
 
     Raises:
         ValueError: the checkpoint is ahead of the run.
@@ -188,14 +228,7 @@ async def continue_in_run(history: History, live: Live, step: int, own: Mapping[
         )
     if own is None or own["head"] != history.head.digest:
         await live.weights.write(tensors_of(history.anchors))
-        return
+        return False
     for anchor, saved in zip(history.anchors.values(), own["fragments"], strict=True):
         await live.load(anchor, saved)
-
-
-async def withdraw_goodbyes(member: Member) -> None:
-    """Delete the notes that this site has ended, from its earlier starts."""
-    ended = set(filter(log.SITE.fullmatch, await member.client.names(log.ENDED)))
-    own = {site for site in ended if log.number_of(site) == member.number}
-    await member.client.delete([f"{log.ENDED}/{site}" for site in sorted(own)])
-    member.ended_before = ended - own
+    return True

@@ -17,6 +17,7 @@ class StepCounter:
     step: int = 0
     """The step that this site has reached."""
     skipped: int = 0
+    synced_at: int = 0
     has_calendar: bool = False
     """Whether the loop ends by the run's calendar, of which the estimate is only the present forecast."""
     next_stop: float = math.inf

@@ -19,10 +19,11 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.privacy.audit.machine import OtherMachine
 from lightning_dopt.privacy.audit.neighbor import Neighbor
+from lightning_dopt.strategies.machine.features.calendar import RunCalendar
+from lightning_dopt.strategies.machine.features.reporter import Reporter, add_validation, reporter_of
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sites.callback import RoundsCallback
-from lightning_dopt.strategies.sites.reporter import Reporter
-from lightning_dopt.strategies.sites.rounds import SiteRounds
 from lightning_dopt.strategies.sites.strategy import AtSite
 
 
@@ -144,14 +145,15 @@ class BetweenMachines(LinkRounds):
     @property
     @override
     def reporter(self) -> Reporter | None:
-        return self._running.reporter
+        return reporter_of(self._running)
 
     @property
     @override
     def last_step(self) -> int | None:
-        if self._rounds is None or math.isinf(self._rounds.last_step):
+        calendar = None if self._rounds is None else self._rounds.feature(RunCalendar)
+        if calendar is None or math.isinf(calendar.last_step):
             return None
-        return int(self._rounds.last_step)
+        return int(calendar.last_step)
 
     @property
     @override
@@ -168,7 +170,7 @@ class BetweenMachines(LinkRounds):
 
     @override
     def add_validation(self, metrics: Mapping[str, Any]) -> None:
-        self._running.add_validation(metrics)
+        add_validation(self._running, metrics)
 
 
 def link_of(trainer: Any) -> LinkRounds | None:

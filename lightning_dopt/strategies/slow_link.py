@@ -15,9 +15,11 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer
 from lightning_dopt.plan import Plan
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.base import machines
+from lightning_dopt.strategies.machine.options import options_for_site
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sites import SiteStrategy, hosted
+from lightning_dopt.strategies.sites import SiteStrategy
 
 _OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer", "outer_lr", "outer_momentum")
 _ABSENT = None
@@ -65,13 +67,13 @@ class SlowLinkStrategy(ReplicaStrategy):
     @override
     def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
-        if not hosted.is_launched() or hosted.is_lockstep():
+        if not launcher.is_launched() or launcher.is_lockstep():
             return None
         if cls is not SlowLinkStrategy:
             raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
         options.pop("within", _ABSENT)  # all devices of a machine are one site
         of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
-        return SiteStrategy(plan=plans.slow_link(*args, **of_plan), **hosted.options_for_site(cls.__name__, options))
+        return SiteStrategy(plan=plans.slow_link(*args, **of_plan), **options_for_site(cls.__name__, options))
 
     def __init__(
         self,

@@ -116,7 +116,7 @@ class Launcher:
         while not self.stopped.is_set():
             self._folder.begin_command()
             if self._ranks is not None:
-                self._ranks.begin_command(f"{place.url} {self._folder.name} {self._started!r}")
+                self._ranks.begin_command()
             status = await self._run(self._environment(place))
             if self._has_given_up:
                 status = 1

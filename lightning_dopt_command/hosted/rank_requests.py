@@ -80,8 +80,6 @@ async def _answer(ranks: FixedRanks, name: str, arguments: dict[str, Any]) -> An
             ranks.streams.announced.discard(arguments["port"])
         case "forward":
             return ranks.streams.forward(**arguments)
-        case "stage":
-            ranks.note_stage(**arguments)
         case "failure":
             ranks.note_failure(**arguments)
         case "reading":

@@ -9,7 +9,7 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 
 from lightning_dopt_command import readings
 from lightning_dopt_command.errors import RefusalError
@@ -22,7 +22,7 @@ from lightning_dopt_command.relay.messages import FAILED, FINISHED, INTERRUPTED,
 from lightning_dopt_command.relay.streams import MOST, Streams
 from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
-from lightning_dopt_command.store import log, places, progress
+from lightning_dopt_command.store import log, places
 from lightning_dopt_command.version import __version__
 
 GRACE = 5.0
@@ -38,7 +38,6 @@ FIRST_REMINDER, REMIND_SECONDS = 5.0, 60.0
 class Command:
     """The state of one start of the command."""
 
-    progress: progress.CommandProgress = field(default_factory=progress.CommandProgress)
     number: int | None = None
     lacks_machines: bool = False
     """Whether it has made a strategy of fixed ranks under a host without ``--machines``."""
@@ -157,20 +156,10 @@ class FixedRanks:
             line += f"; the progress is shown on {view.names[0]}, and by `dopt status {self._folder.typed}`"
         self._say(line)
 
-    def note_stage(self, stage: progress.Stage, fits: int) -> None:
-        """Note how far the command has come."""
-        self.command.progress.stage = stage
-        self.command.progress.fits = fits
-        self.command.progress.write(self._folder.path)
-        if fits:
-            self._folder.joined.touch()
-
-    def note_failure(self, is_own: bool, is_refusal: bool) -> None:
+    def note_failure(self, is_own: bool) -> None:
         """Note the error of a rank. It is not the rank's own if it only follows from the end of another."""
         command = self.command
         command.failure = FAILED if is_own else command.failure or INTERRUPTED
-        if is_refusal:
-            self.note_stage("refused", command.progress.fits)
 
     def note_reading(self, reading: readings.Reading) -> None:
         """Note the present state of training."""
@@ -180,14 +169,14 @@ class FixedRanks:
         # A run is known by the name of its first machine.
         self.readings.take(
             replace(reading, run=self._uplink.view.names[0], steps=reading.step - command.first_step),
-            command.progress.fits,
+            self._folder.progress().fits,
         )
 
     # ------------------------------------------------------------------ the course of a command
 
-    def begin_command(self, launch: str) -> None:
-        """Tell the host of a new start. ``launch`` is that of :class:`~.progress.CommandProgress`."""
-        self.command = Command(progress.CommandProgress(launch))
+    def begin_command(self) -> None:
+        """Tell the host of a new start."""
+        self.command = Command()
         self._uplink.tell(**asdict(Report(start=secrets.token_hex(8))))
 
     async def until_interrupted(self) -> None:
@@ -253,7 +242,7 @@ class FixedRanks:
         return failed and f"training on {failed} has ended early"
 
     def _has_finished(self) -> bool:
-        own = self.command.progress
+        own = self._folder.progress()
         return own.fits > 0 and own.stage == "finished"
 
     async def end_command(self, status: int, stopped: asyncio.Event) -> None:

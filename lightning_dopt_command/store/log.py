@@ -37,7 +37,7 @@
 Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
 and records get none of their fields, so that sites of earlier releases can still take part in it.
 Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
-Format 4 has added the data of an offer, by which it is weighed, and a key for hashes of samples and texts.
+Format 4 has added the data of an offer, by which it is weighed, the notes of features, and a key for hashes of samples and texts.
 Runs of earlier formats keep their length and their rules.
 """
 
@@ -69,6 +69,8 @@ CONSTANT_PARTS = "constant-parts"
 SECRET = "DOPT_SECRET"
 NUMBER_LIMIT = 1e100
 """The counts, times and norms in an offer are smaller than this."""
+LONGEST_NOTES = 4096
+"""Bytes of the notes in an offer. Records repeat them, and are never deleted."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
 SITE = re.compile(r"\d{1,10}-[0-9a-f]{8}")
 
@@ -204,6 +206,8 @@ class Offer:
     ranks: int = 1
     data_weight: float = 0.0
     """The weight that the user has given those data; 0 if none."""
+    notes: dict[str, Any] | None = field(default=None, hash=False)
+    """The values of features by their names, from format 4 on. A new feature adds no field."""
 
     @cached_property
     def number(self) -> int:
@@ -272,6 +276,7 @@ class Offer:
             and type(self.unmoved) is str
             and type(self.data) is str
             and type(self.reports) is bool
+            and (self.notes is None or (type(self.notes) is dict and len(to_json(self.notes)) <= LONGEST_NOTES))
             and (self.variates is None or type(self.variates) is int)
             and (self.progress is None or self.progress.is_valid())
         )

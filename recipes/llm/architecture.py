@@ -9,7 +9,7 @@ import torch
 
 from lightning_dopt.files import first_line
 
-from ..errors import InputError
+from .._common.errors import InputError
 from .finetune.pretrained import special_ids
 
 _INNER = ("intermediate_size", "n_inner", "ffn_dim", "ffn_hidden_size", "d_ff", "dff", "word_embed_proj_dim")

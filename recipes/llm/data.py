@@ -19,7 +19,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
 from lightning_dopt.tools import check_choice, check_float, check_int
 
-from ..loading import memory_loader
+from .._common.loading import memory_loader
 
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 _PROSE = (".txt", ".text", ".md", ".rst")
@@ -206,7 +206,7 @@ class TextFolder(LightningDataModule):
         self._val = ByteWindows(torch.frombuffer(tails, dtype=torch.uint8), self.context, mixed=True)
 
     def train_dataloader(self) -> DataLoader[Tensor]:
-        """Shuffled windows of this worker's part (:func:`recipes.loading.memory_loader`)."""
+        """Shuffled windows of this worker's part (:func:`recipes._common.loading.memory_loader`)."""
         assert self._train is not None
         sampler = rank_sampler(len(self._train), self.trainer, self.partition, seed=self.seed)
         return memory_loader(self._train, self.batch_size, self.num_workers, sampler)

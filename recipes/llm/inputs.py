@@ -17,9 +17,9 @@ from lightning_dopt.files import lines, read_text
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.tools import check_int
 
-from ..errors import InputError
+from .._common.errors import InputError
+from .._common.wording import listed
 from ..predictions import Inputs, Row
-from ..wording import listed
 from .classify.records import LabeledColumns
 from .finetune import files, rows
 from .finetune.data import CONTEXT, codec_name

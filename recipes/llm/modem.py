@@ -33,7 +33,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_dopt import ZerothOrderStrategy
 from lightning_dopt.files import FileError, lines, read_table
 
-from ..options import Options
+from .._common.options import Options
 
 CONTINENTS = ("Africa", "America", "Asia", "Europe")
 HELD_OUT = 128

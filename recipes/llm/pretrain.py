@@ -21,7 +21,7 @@ from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 from lightning_dopt.tools import check_float, check_int
 
-from ..errors import InputError
+from .._common.errors import InputError
 from . import architecture
 from .finetune import CausalLM, runs
 from .finetune.dataset import Batch

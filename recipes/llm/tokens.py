@@ -13,7 +13,7 @@ from lightning_dopt.data import rank_sampler
 from lightning_dopt.files import FileError
 from lightning_dopt.tools import check_choice, check_int
 
-from ..loading import memory_loader
+from .._common.loading import memory_loader
 from .data import ByteWindows
 from .token_types import TYPES, TokenType, read_tokens
 

@@ -45,9 +45,9 @@ from lightning_dopt.strategies.pipeline.runtime import (
     gpipe,
 )
 
+from .._common.options import positive, positive_float
+from .._common.plots import color_of, log_scale
 from ..llm import ByteGPT, TextFolder
-from ..options import positive, positive_float
-from ..plots import color_of, log_scale
 from . import figures
 
 WIDTH, STAGES, BATCH = 32, 4, 32

@@ -12,8 +12,8 @@ from typing import Any
 
 from torch import Tensor
 
+from .._common.options import positive, positive_float
 from ..llm import TextFolder, TokenFiles
-from ..options import positive, positive_float
 from . import figures
 from .llm import low_rank
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from ..options import Options
+from .._common.options import Options
 
 
 def parser_for(name: str, doc: str | None, paper: str) -> Options:

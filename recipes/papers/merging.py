@@ -39,7 +39,7 @@ from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt.data import dirichlet
 from lightning_dopt.engine.simulate import Replica
 
-from ..options import Options
+from .._common.options import Options
 from ..vision.files import digits
 
 OUT = Path("runs") / "merging"

@@ -31,7 +31,7 @@ from lightning_dopt.corrections import Stiefel
 from lightning_dopt.corrections.stiefel import polar
 from lightning_dopt.data import PartitionSampler, dirichlet
 
-from ..processes import on_ranks
+from .._common.processes import on_ranks
 from ..vision.files import digits
 
 LAYER = "turn.weight"

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..errors import InputError
-from ..placeholders import placeholder_doubts
-from ..wording import listed
+from .._common.errors import InputError
+from .._common.placeholders import placeholder_doubts
+from .._common.wording import listed
 from .folders import Picture
 
 _FAR = 0.15

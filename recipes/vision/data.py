@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.tools import check_choice, check_float, check_int
 
-from ..loading import memory_loader
+from .._common.loading import memory_loader
 from . import files
 from .files import Images
 
@@ -129,7 +129,7 @@ class ImageData(LightningDataModule):
         self._val = PictureSet(*val, mean, std)
 
     def train_dataloader(self) -> DataLoader[Batch]:
-        """Shuffled batches of this worker's part (:func:`recipes.loading.memory_loader`)."""
+        """Shuffled batches of this worker's part (:func:`recipes._common.loading.memory_loader`)."""
         assert self._train is not None
         sampler = rank_sampler(
             len(self._train), self.trainer, self.partition, self.alpha, self.seed, self._train.targets

@@ -13,7 +13,7 @@ from typing_extensions import override
 from lightning_dopt.callbacks.run_state import has_whole_model
 from lightning_dopt.lightning import Callback, Trainer, rank_zero_warn
 
-from ..errors import InputError
+from .._common.errors import InputError
 
 _TRAINED = "current_model_state"
 """As with Lightning's ``WeightAveraging``, a checkpoint has the trained weights here, and their average as ``state_dict``."""

@@ -22,12 +22,12 @@ from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.saved import create_timm
 from lightning_dopt.tools import check_choice, check_float, check_int
 
-from ..classifier import Classifier
-from ..data_sharing import on_every_rank
-from ..errors import InputError
-from ..length import AVERAGING
+from .._common.classifier import Classifier
+from .._common.data_sharing import on_every_rank
+from .._common.errors import InputError
+from .._common.length import AVERAGING
+from .._common.rates import planned_factor, rate_factor
 from ..predictions import Inputs
-from ..rates import planned_factor, rate_factor
 from . import network, optimizers
 from .ema import ModelEma
 from .pictures import IGNORED, PictureFolder

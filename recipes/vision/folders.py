@@ -14,8 +14,8 @@ from pathlib import Path
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import walk
 
-from ..splits import split_of, split_of_path
-from ..wording import listed
+from .._common.splits import split_of, split_of_path
+from .._common.wording import listed
 from . import layouts
 from .labels import Finder, LabelTable, Row, tables_among
 from .reading import FULL_BITS, Look, look, read

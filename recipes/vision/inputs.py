@@ -17,10 +17,10 @@ from typing_extensions import override
 from lightning_dopt.files import walk
 from lightning_dopt.tools import check_int
 
-from ..errors import InputError
-from ..loading import default_workers, start_method
+from .._common.errors import InputError
+from .._common.loading import default_workers, start_method
+from .._common.wording import listed
 from ..predictions import Inputs
-from ..wording import listed
 from . import reading
 from .folders import SUFFIXES
 

@@ -12,8 +12,8 @@ from pathlib import Path, PurePosixPath
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import read_table, suffix
 
-from ..splits import split_of, split_of_path
-from ..wording import listed
+from .._common.splits import split_of, split_of_path
+from .._common.wording import listed
 
 _FILES = (
     "file",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 
-from ..splits import split_of
+from .._common.splits import split_of
 
 Place = tuple[str, str | None]
 """The split of an image, and its class if a folder names one."""

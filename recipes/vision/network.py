@@ -13,8 +13,8 @@ from torch import nn
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
-from ..classifier import places_in_head, reorder
-from ..wording import listed
+from .._common.classifier import places_in_head, reorder
+from .._common.wording import listed
 
 
 def timm_name(name: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 import timm.optim
 from torch.optim import Optimizer
 
-from ..errors import InputError
+from .._common.errors import InputError
 
 
 def check_name(opt: str) -> None:

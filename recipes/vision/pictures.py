@@ -23,15 +23,23 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.tools import check_float, check_int
 
-from ..classifier import build_network
-from ..continuing import continuing, loader_class
-from ..data_sharing import PAD, Shares, can_compare, gather, has_unseen_replicas, leave_process_group, on_every_rank
-from ..data_weights import DataWeights, id_of_file
-from ..errors import InputError
-from ..given_classes import spelled
-from ..loading import default_workers, start_method
-from ..splits import NO_TEST_SPLIT, split_of
-from ..wording import listed
+from .._common.classifier import build_network
+from .._common.continuing import continuing, loader_class
+from .._common.data_sharing import (
+    PAD,
+    Shares,
+    can_compare,
+    gather,
+    has_unseen_replicas,
+    leave_process_group,
+    on_every_rank,
+)
+from .._common.data_weights import DataWeights, id_of_file
+from .._common.errors import InputError
+from .._common.given_classes import spelled
+from .._common.loading import default_workers, start_method
+from .._common.splits import NO_TEST_SPLIT, split_of
+from .._common.wording import listed
 from . import folders, reading
 from .classes import RankClasses, agree, shares_differ
 from .folders import Folder, Picture

@@ -18,10 +18,10 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import Trainer
 
-from .. import data_weights
-from ..data_sharing import gather
-from ..errors import InputError
-from ..options import Options, positive, positive_float
+from .._common import data_weights
+from .._common.data_sharing import gather
+from .._common.errors import InputError
+from .._common.options import Options, positive, positive_float
 from . import sources
 from .model import HeadWeighing, LoRAWeighing, Weighing
 

@@ -18,9 +18,9 @@ from lightning_dopt import BilevelModule, BilevelStrategy
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.strategies.bilevel.runtime import dsoba, sparkle
 
-from ..data_sharing import Shares, gather, on_every_rank
-from ..errors import InputError
-from ..wording import listed
+from .._common.data_sharing import Shares, gather, on_every_rank
+from .._common.errors import InputError
+from .._common.wording import listed
 from .sources import Source
 
 Read = Callable[[], tuple[Source, Source]]

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from lightning_dopt.pretrained import causal_lm
 
-from ..data_weights import Item, id_of_file, id_of_record
-from ..errors import InputError
-from ..wording import listed
+from .._common.data_weights import Item, id_of_file, id_of_record
+from .._common.errors import InputError
+from .._common.wording import listed
 
 _EXCERPT = 200
 _BATCH = 32

@@ -156,7 +156,7 @@ def test_two_machines_with_fixed_ranks_and_a_resume(strategy, tmp_path, monkeypa
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_bytes_of_both_machines_are_those_on_the_link(tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
+    monkeypatch.setattr("lightning_dopt.strategies.machine.features.reporter.LAST_READING_SECONDS", 60.0)
     job = "--model.width 512 --model.machines 2 --trainer.max_steps 32 --trainer.strategy sites"
     job += " --trainer.strategy.min_sites 2 --trainer.strategy.pace false"
     job += " --trainer.strategy.plan slow_link --trainer.strategy.plan.sync_every 8"
@@ -184,7 +184,7 @@ def test_the_bytes_of_both_machines_are_those_on_the_link(tmp_path, monkeypatch)
 
 @pytest.mark.slow
 def test_a_host_that_trains_alone_sends_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
+    monkeypatch.setattr("lightning_dopt.strategies.machine.features.reporter.LAST_READING_SECONDS", 60.0)
     with Programs(tmp_path) as programs:
         programs.host("rented")
         programs.train("rented", "--trainer.max_steps 16")

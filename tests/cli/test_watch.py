@@ -61,7 +61,7 @@ def fits_a_phone(page):
 @pytest.mark.slow
 def test_the_page_follows_a_hosted_run_through_a_kill_and_becomes_its_report(page, tmp_path, monkeypatch):
     monkeypatch.setattr(readings, "EVERY", 1.0)
-    monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
+    monkeypatch.setattr("lightning_dopt.strategies.machine.features.reporter.LAST_READING_SECONDS", 60.0)
     job = "--trainer.max_steps 100000 --model.pause 0.1"
     with Programs(tmp_path) as programs:
         programs.host("rented")

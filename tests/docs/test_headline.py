@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks import headline
 from recipes import demo
-from recipes.demo_link import Direction
-from recipes.demo_machines import Training
+from recipes._common.demo_link import Direction
+from recipes._common.demo_machines import Training
 from tests.support.virtual_store import run_virtually
 
 

@@ -9,7 +9,7 @@ import lightning_dopt as dopt
 from lightning_dopt._earlier.defaults import of_format
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.comm import SimulatedWorld
-from lightning_dopt.engine import engine
+from lightning_dopt.engine import assembly
 from lightning_dopt.optim import Combined
 from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, bounded, roles_of
 from lightning_dopt.outer.inner import inner_kind
@@ -184,7 +184,7 @@ def test_the_ranks_of_a_site_divide_the_matrices_and_get_the_same_result(monkeyp
     seen = []
     monkeypatch.setattr(bounded, "make_isotropic", counted)
     divided, half = run()
-    monkeypatch.setattr(engine, "equal_in_site", lambda *_: False)
+    monkeypatch.setattr(assembly, "equal_in_site", lambda *_: False)
     repeated, whole = run()
     assert whole == 2 * half == 3 * 4 * 4
     for name in "wxyz":

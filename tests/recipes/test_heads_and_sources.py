@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning_dopt.recipes.placeholders import placeholders
+from lightning_dopt.recipes._common.placeholders import placeholders
 from safetensors.torch import load_file
 
 from lightning_dopt.pretrained import causal_lm

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning_dopt.recipes.given_classes import spelled
+from lightning_dopt.recipes._common.given_classes import spelled
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier, network
 from lightning_dopt.recipes.llm.classify.classes import doubts

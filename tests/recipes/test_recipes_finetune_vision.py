@@ -21,7 +21,7 @@ from torch.nn import functional
 import lightning_dopt as dopt
 from lightning_dopt.export import KEY, export_checkpoint
 from lightning_dopt_command import main
-from recipes.errors import InputError
+from recipes._common.errors import InputError
 from recipes.vision import folders
 from recipes.vision.classes import shares_differ
 from recipes.vision.finetune import Finetune

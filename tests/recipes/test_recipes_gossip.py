@@ -15,9 +15,9 @@ from lightning.pytorch import LightningDataModule, LightningModule
 
 from benchmarks.plans import gossip_scaling
 from lightning_dopt import Plan, Ring, cli, plans
+from recipes._common.processes import on_ranks
 from recipes.papers import merging
 from recipes.papers.vision import comparison, heterogeneity
-from recipes.processes import on_ranks
 
 ROOT = Path(__file__).resolve().parents[2]
 

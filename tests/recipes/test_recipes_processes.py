@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.processes import on_ranks
+from recipes._common.processes import on_ranks
 
 
 class Job:

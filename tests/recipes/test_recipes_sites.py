@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from lightning_dopt.errors import RefusalError
-from recipes.data_sharing import PAD, Shares, on_every_rank
-from recipes.errors import InputError
+from recipes._common.data_sharing import PAD, Shares, on_every_rank
+from recipes._common.errors import InputError
 from tests.support.trainer_tools import on_ranks
 
 

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from lightning_dopt.recipes._common import data_sharing
 from lightning_dopt.recipes.llm.finetune import cache, json_rows, parallel, rows, stored
 from lightning_dopt.recipes.llm.finetune.examples import CausalMaker
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Columns, Text
 
-from lightning_dopt.recipes import data_sharing
 from tests.recipes.tokenizing import tokenize
 from tests.support.clock import real_time
 from tests.support.tiny_lm import CHATML, TextData, save_chats, tokenizer, tokenizers, transformers

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning_dopt.recipes.data_weights import DataWeights, Item
+from lightning_dopt.recipes._common import data_weights
+from lightning_dopt.recipes._common.data_weights import DataWeights, Item
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
 from lightning_dopt.recipes.vision.pictures import PictureFolder
 from lightning_dopt.recipes.weigh.__main__ import main
 from PIL import Image
 
 from lightning_dopt.export import export_checkpoint
-from lightning_dopt.recipes import data_weights
 from tests.support.classified_text import WORDS, save_bert, save_rows
 from tests.support.image_folders import save, tiny
 from tests.support.tiny_lm import finetune, save_model

@@ -3,6 +3,7 @@
 import pytest
 
 from lightning_dopt import plans
+from lightning_dopt.sites import added
 from lightning_dopt.sites.layout import Layout
 from tests.support.virtual_host import HostBucket, have_one_model, small, train_at_host
 from tests.support.virtual_sites import Run, descend, start
@@ -50,6 +51,6 @@ def test_all_sites_end_with_the_same_added_weights(plan, story):
     sites = train_at_host(run, *STORIES[story])
     assert have_one_model(run, sites)
     for site in sites:
-        assert sorted(site.added) == sorted(UNFROZEN_AT)
+        assert sorted(added.names_in(site.layout, site.mode.anchors)) == sorted(UNFROZEN_AT)
         assert not site.history.reloads
     assert not [line for line in run.warnings if "left out" in line]

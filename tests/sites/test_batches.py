@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn.utils.rnn import pack_sequence
 
-from lightning_dopt.strategies.sites.batches import length_of
+from lightning_dopt.strategies.machine.batches import length_of
 
 
 @dataclass(slots=True)

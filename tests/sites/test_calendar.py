@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lightning_dopt import plans
+from lightning_dopt.sites.features.calendar import SiteCalendar
 from lightning_dopt.sites.site import Site
 from lightning_dopt_command.store.calendar import AT_LIMIT, Forecast, LoopReport
 from lightning_dopt_command.store.client import DamagedError
@@ -31,11 +32,12 @@ async def machine(run, folder, noted, name, seconds=0.5, start=0.0, data="same",
 
     await asyncio.sleep(start + 0.01 * name)
     entry = await run.enter(name, HostLink(run.bucket, **link), folder=folder / str(name))
-    site = noted.site = Site(entry, run.layout, Tensors(small()), progress=report(0), started_at=0.0)
+    calendar = SiteCalendar(report(0))
+    site = noted.site = Site(entry, run.layout, Tensors(small()), features=[calendar])
     try:
-        await site.join()
+        await site.join(wanted_since=0.0)
         while not site.ended:
-            forecast = site.calendar.forecast
+            forecast = calendar.calendar.forecast
             epoch = forecast.whole_epochs_at(site.step)
             site.skip(forecast.step_at(epoch + 1))
             await asyncio.sleep(seconds)
@@ -43,7 +45,7 @@ async def machine(run, folder, noted, name, seconds=0.5, start=0.0, data="same",
             noted.steps.append(site.step)
             site.stepped(seconds)
             site.trained(4)
-            site.report(report(site.step), skips=True)
+            calendar.take(report(site.step), skips=True)
             if forecast.whole_epochs_at(site.step) > epoch:
                 noted.epoch_ends[epoch] = site.step
             if site.step >= forecast.step_at(EPOCHS):

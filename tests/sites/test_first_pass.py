@@ -9,8 +9,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_dopt.data.sampler import PartitionSampler
-from lightning_dopt.strategies.sites import first_pass
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
+from lightning_dopt.strategies.machine import first_pass
+from lightning_dopt.strategies.machine.loaders import SiteLoaders
 
 SIZE = 240
 

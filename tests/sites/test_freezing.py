@@ -10,7 +10,7 @@ from torch import nn
 import lightning_dopt as dopt
 from lightning_dopt.sites import closing
 from lightning_dopt.sites.model import read_model
-from lightning_dopt.strategies.sites.tensors import whole
+from lightning_dopt.strategies.machine.tensors import whole
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.real_sites import in_forks
 from tests.support.site_fits import site

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from lightning_dopt.sites.features.metrics import exchange
+from lightning_dopt.sites.features.metrics.exchange import MetricExchange, Part
+from lightning_dopt.sites.features.metrics.roster import Profile, Roster
 from lightning_dopt.sites.joining import RunEntry
-from lightning_dopt.sites.metrics import exchange
-from lightning_dopt.sites.metrics.exchange import MetricExchange, Part
-from lightning_dopt.sites.metrics.roster import Profile, Roster
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.strategies.sites.metrics.sums import added_parts, value_of
 from lightning_dopt_command.store.client import Client, now

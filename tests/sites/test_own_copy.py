@@ -11,9 +11,9 @@ from lightning.pytorch import Callback
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_dopt.engine import host_memory
+from lightning_dopt.processes.save_times import SaveTimes
 from lightning_dopt.sites import own_copy
-from lightning_dopt.strategies.sites import restart
-from lightning_dopt.strategies.sites.damaged import is_damaged
+from lightning_dopt.strategies.restarts.damaged import is_damaged
 from lightning_dopt_command.store.client import now
 from lightning_dopt_command.store.stores import FolderStore
 from tests.support.hosted_scripts import hosted
@@ -176,7 +176,7 @@ def test_a_trainer_restarts_without_the_host(tmp_path, damages_checkpoint):
         (tmp_path / "objects" / "founder").unlink(missing_ok=True)  # the host only serves
         own_copy.EVERY = 0.0
         own_copy.COST = 1e9
-        restart.RestartCheckpoint._plan_next = lambda checkpoint, seconds: setattr(checkpoint, "_due", 0.0)
+        SaveTimes.is_due = True
         if machine.start and damages_checkpoint:
             Path("dopt_run/restart/checkpoint/last.ckpt").write_bytes(b"")
         trainer = machine.trainer([SilentUntil(45)] if machine.start else [], max_steps=50)

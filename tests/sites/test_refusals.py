@@ -10,7 +10,7 @@ import pytest
 
 from lightning_dopt.errors import Refusal, RefusalError, as_refusal
 from lightning_dopt.sites import snapshots
-from lightning_dopt.strategies.sites.leader import Leader
+from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt_command import main
 from lightning_dopt_command.store.client import Client, DamagedError
 from tests.support.site_fits import site

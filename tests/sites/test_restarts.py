@@ -10,6 +10,7 @@ from lightning.pytorch.loggers import CSVLogger
 
 import lightning_dopt as dopt
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.processes import save_times
 from lightning_dopt.strategies.sites import restart
 from lightning_dopt_command.store.progress import CommandProgress
 from tests.support.hosted_scripts import ddp, hosted
@@ -61,9 +62,9 @@ def training(options=dict, **attributes):
 
 @pytest.fixture
 def every_step(monkeypatch):
-    monkeypatch.setattr(restart, "COST", float("inf"))
+    monkeypatch.setattr(save_times, "COST", float("inf"))
     monkeypatch.setattr(restart, "SHORTEST", 0.0)
-    monkeypatch.setattr(restart, "USUAL", 0.0)
+    monkeypatch.setattr(save_times, "USUAL", 0.0)
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt import plans
 from lightning_dopt.sites.alone import Alone
+from lightning_dopt.sites.features.untrained import keeper_of
 from lightning_dopt.sites.screening import Screen
-from lightning_dopt.sites.untrained import keeper_of
-from lightning_dopt.strategies.sites.rates import scheduled_share
+from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt_command.store.log import Offer, Record
 from tests.support.hosted_scripts import hosted
 from tests.support.virtual_host import HostBucket, have_one_model, small, train_at_host

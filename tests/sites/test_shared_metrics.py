@@ -13,7 +13,7 @@ from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryPrecis
 from torchmetrics.regression import PearsonCorrCoef
 
 from lightning_dopt import SlowLinkStrategy
-from lightning_dopt.sites.metrics import best, exchange
+from lightning_dopt.sites.features.metrics import best, exchange
 from tests.support.hosted_scripts import ddp, hosted
 
 pytestmark = pytest.mark.slow

@@ -22,8 +22,8 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.cli import main
 from lightning_dopt.data import PartitionSampler
-from lightning_dopt.strategies.sites.loaders import SiteLoaders
-from lightning_dopt.strategies.sites.tensors import local
+from lightning_dopt.strategies.machine.loaders import SiteLoaders
+from lightning_dopt.strategies.machine.tensors import local
 from tests.support.real_sites import in_forks
 from tests.support.schedule_free import Validates
 from tests.support.site_fits import DILOCO, alone, site
@@ -337,7 +337,7 @@ def test_a_signal_to_any_rank_ends_the_wait_for_other_sites(tmp_path, monkeypatc
         with pytest.raises(SIGTERMException):
             trainer(site(tmp_path, min_sites=2), max_steps=9).fit(Signals(), regression())
 
-    monkeypatch.setattr("lightning_dopt.strategies.sites.leader.STOP_PATIENCE", 0.0)
+    monkeypatch.setattr("lightning_dopt.strategies.machine.leader.STOP_PATIENCE", 0.0)
     on_ranks(work)
     assert len(records(files(tmp_path))) == 1
 

@@ -49,7 +49,7 @@ def with_teacher(machine, steps=48):
 
 @pytest.fixture(autouse=True)
 def _stores_in_every_period(monkeypatch):
-    monkeypatch.setattr("lightning_dopt.sites.untrained.COST", float("inf"))
+    monkeypatch.setattr("lightning_dopt.sites.features.untrained.COST", float("inf"))
 
 
 def test_ddp_gives_all_ranks_one_teacher_and_the_same_constants(tmp_path):

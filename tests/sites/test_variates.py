@@ -10,8 +10,8 @@ from lightning.pytorch import LightningModule
 import lightning_dopt as dopt
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.sites.features.variates import SiteVariates
 from lightning_dopt.sites.site import Site
-from lightning_dopt.sites.variates import SiteVariates
 from lightning_dopt_command.store.client import now
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.own_data import SHAPES, adam, class_gradients, error, gradients, imbalance, plan, simulation, start
@@ -29,8 +29,8 @@ async def machine(
     traits = ReplicaTraits(run.plan, InnerOptimizers([optimizer], weights), {})
     for fragment in run.layout.fragments:
         fragment.sender = traits.sender(fragment.sync)
-    site = Site(await run.enter(number, store), run.layout, Tensors(weights), run.steps)
-    site.variates = SiteVariates(traits.control_variates(), site.client)
+    features = [SiteVariates(traits.control_variates())]
+    site = Site(await run.enter(number, store), run.layout, Tensors(weights), run.steps, features=features)
     try:
         await site.join()
         while not site.ended:
@@ -55,7 +55,7 @@ def variates_after(*machines):
     async def story():
         return await asyncio.gather(*machines)
 
-    return [site.variates.variates for site in run_virtually(story())]
+    return [site.features[0].variates for site in run_virtually(story())]
 
 
 @pytest.mark.slow
@@ -114,7 +114,7 @@ def test_after_an_outage_they_add_up_to_zero_again():
     had_variates = {}
 
     def note(site):
-        had_variates[round(now(), -1)] = bool(site.variates.variates.values)
+        had_variates[round(now(), -1)] = bool(site.features[0].variates.values)
 
     variates = variates_after(machine(run, 0, store=links[0]), machine(run, 1, store=links[1], each_step=note))
     assert had_variates[50]

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.sites import reunion
-from lightning_dopt.sites.outages import Outages
-from lightning_dopt.strategies.sites.accounting import StoreAccount
+from lightning_dopt.sites.modes import Offline
+from lightning_dopt.strategies.machine.accounting import StoreAccount
 from lightning_dopt_command.readings import Reading
 from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import Regressor, regression
@@ -76,19 +76,19 @@ def test_machines_of_a_plain_loop_draw_different_numbers(tmp_path):
 
 @pytest.mark.slow
 def test_a_model_that_is_cheap_to_upload_counts_after_an_outage_and_error_feedback_is_reset(monkeypatch):
-    rejoin = Outages.rejoin
+    rejoin = Offline._rejoin
     residuals = []
 
-    def residual(outages):
-        anchors = outages.history.anchors.values()
+    def residual(mode):
+        anchors = mode.history.anchors.values()
         return sum(float(tensor.abs().sum()) for anchor in anchors for tensor in anchor.residuals.values())
 
-    async def noting(outages):
-        before = residual(outages)
-        await rejoin(outages)
-        residuals.append((before > 0, residual(outages)))
+    async def noting(mode):
+        before = residual(mode)
+        await rejoin(mode)
+        residuals.append((before > 0, residual(mode)))
 
-    monkeypatch.setattr(Outages, "rejoin", noting)
+    monkeypatch.setattr(Offline, "_rejoin", noting)
     monkeypatch.setattr(reunion, "IN_MEMORY", 256)  # smaller models are always uploaded
     run = hosted_run(plans.slow_link(), 120)
     train_at_host(run, [0.5, 0.5], [{}, {"latency": 0.1, "outages": [(10, 40)]}])
@@ -110,7 +110,7 @@ def test_the_wait_after_the_last_step_is_not_reported_as_waiting(tmp_path, monke
         fitter.fit(WaitsLong(), regression())
         return fitter.strategy.ledger.stall_s
 
-    monkeypatch.setattr("lightning_dopt.strategies.sites.rounds.LAST_READING_SECONDS", 60.0)
+    monkeypatch.setattr("lightning_dopt.strategies.machine.features.reporter.LAST_READING_SECONDS", 60.0)
     (outcome,) = hosted(script, tmp_path, machines=1)
     assert outcome.result >= 1000
     stored = files(tmp_path / "objects")

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
-from lightning_dopt.processes import pauses
+from lightning_dopt.processes import pauses, save_times
 from lightning_dopt_command.relay import client
 
 given = {"steps": 6, "nodes": 1, "devices": 1, "accelerator": "cpu", "lr": 0.05} | json.loads(sys.argv[1])
@@ -31,8 +31,8 @@ if given["accelerator"] == "far":
     subprocess.Popen = forked._started  # the further ranks need not import torch
 if "faults" in given:
     # The run saves as often as it can, and looks for `dopt stop` after each step.
-    pauses.SHORTEST = pauses.USUAL = pauses._LOOK_SECONDS = 0.0
-    pauses.COST = 1e9
+    pauses.SHORTEST = save_times.USUAL = pauses._LOOK_SECONDS = 0.0
+    save_times.COST = 1e9
 
 
 def network():

@@ -19,10 +19,10 @@ from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.outer import roles_of
 from lightning_dopt.sites import joining
+from lightning_dopt.sites.features.variates import SiteVariates
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
-from lightning_dopt.sites.variates import SiteVariates
 from lightning_dopt.sync.ladder import Rung
 from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Tensors
@@ -102,9 +102,10 @@ class _Training:
         traits = ReplicaTraits(self.plan, InnerOptimizers([self.optimizer], self.weights), roles_of(self.model))
         for fragment in layout.fragments:
             fragment.sender = traits.sender(fragment.sync)
-        site = Site(entry, layout, Tensors({name: p.data for name, p in self.weights.items()}), self.job.steps)
-        if (variates := traits.control_variates()) is not None:
-            site.variates = SiteVariates(variates, site.client)
+        weights = Tensors({name: p.data for name, p in self.weights.items()})
+        variates = traits.control_variates()
+        features = [] if variates is None else [SiteVariates(variates)]
+        site = Site(entry, layout, weights, self.job.steps, features=features)
         await site.join()
         if self.job.sorted_by_target or self.job.in_order:
             site.member.data = f"part {self.number}"

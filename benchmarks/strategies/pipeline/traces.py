@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_dopt.strategies.pipeline.runtime import Program, Schedule, check, make_pipeline, make_program
-from recipes.processes import on_ranks
+from recipes._common.processes import on_ranks
 
 STEPS = 5
 """Steps that are measured; one before them is not."""

@@ -8,6 +8,6 @@ replaces the addresses of other machines by ports of the launcher. :mod:`lightni
 * ``_private_gloo`` knows gloo's address record, and ``_private_torch`` changes how torch makes groups and sends objects.
 """
 
-from lightning_dopt.comm.relayed.connection import Machine, connect, is_active, store, take_number
+from lightning_dopt.comm.relayed.connection import Machine, connect, is_active, is_first_on_machine, store, take_number
 
-__all__ = ["Machine", "connect", "is_active", "store", "take_number"]
+__all__ = ["Machine", "connect", "is_active", "is_first_on_machine", "store", "take_number"]

@@ -36,6 +36,11 @@ def is_active() -> bool:
     return bool(_stores)
 
 
+def is_first_on_machine() -> bool:
+    """Return whether this process is connected so, and has the first rank of its machine."""
+    return is_active() and dist.get_rank() % int(os.environ["LOCAL_WORLD_SIZE"]) == 0
+
+
 def take_number() -> Machine | None:
     """Ask the launcher for this machine's place; ``None`` if it has none to give, or if torch has connected other ranks.
 

@@ -11,5 +11,5 @@ mean, and the mean gradient is unchanged. The idea is that of SCAFFOLD (Karimire
 variates and so doubles the bytes.
 
 :mod:`.replica` has this rule, :mod:`.scales` the scale, and :mod:`.evidence` decides whether the data differ.
-:mod:`.ranks` connects them to an engine, and :mod:`lightning_dopt.sites.variates` to a site.
+:mod:`.ranks` connects them to an engine, and :mod:`lightning_dopt.sites.features.variates` to a site.
 """

@@ -46,7 +46,7 @@ class OtherMachine:
 
     def trains_on(self, batch: Any) -> None:
         """Note a batch of the machine, before its backward pass."""
-        if self._site.pace.is_alone:  # it sends no changes, so its batches would pile up
+        if not self._site.mode.is_online:  # it sends no changes, so its batches would pile up
             self._open = None
         view = self._open
         if view is None:

@@ -196,6 +196,12 @@ def warn_of_silence(engine: Engine, steps: float, size: int) -> bool:
     return silent
 
 
+def has_tuner(trainer: Any) -> bool:
+    """Return whether a Trainer has one of Lightning's tuners among its callbacks."""
+    classes = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
+    return bool(classes & {"LearningRateFinder", "BatchSizeFinder"})
+
+
 def overridden(trainer: Any, *hooks: str) -> list[str]:
     """Return those of ``hooks`` that the module or a callback overrides, as ``Class.hook``.
 

@@ -23,7 +23,7 @@ from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private
-from lightning_dopt.processes import devices, failure, launched, rendezvous
+from lightning_dopt.processes import devices, failure, hosted_nodes, launcher, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.watch import Watch
@@ -149,7 +149,7 @@ class BaseStrategy(RankFiles):
         """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
         devices.refuse_devices(type(self).__name__, self.parallel_devices)
         if not self._joins_hosted_runs and not self._why_not_relayed():
-            launched.take_place(self)
+            hosted_nodes.take_place(self)
         super().set_world_ranks()  # type: ignore[misc]
 
     def _why_not_relayed(self) -> str:
@@ -162,15 +162,15 @@ class BaseStrategy(RankFiles):
         """Under a launcher, connect to the ranks of the other machines. Refuse a fit that would train alone."""
         name = type(self).__name__
         is_fit = self._trainer.state.fn == TrainerFn.FITTING
-        if launched.has_place(self):
-            launched.connect(self, self.timeout)
+        if hosted_nodes.has_place(self):
+            hosted_nodes.connect(self, self.timeout)
             if is_fit:
-                launched.prepare_fit(self._trainer)
+                hosted_nodes.prepare_fit(self._trainer)
         elif relayed.is_active():
             raise RefusalError(f"{name}: cannot follow a strategy with fixed ranks in the same hosted run")
         elif is_fit and not self._joins_hosted_runs:
             reason = self._why_not_relayed()
-            refuse_hosted_run(name, f"{reason}; " if reason else launched.why_no_place())
+            refuse_hosted_run(name, f"{reason}; " if reason else hosted_nodes.why_no_place())
 
     @override
     def setup_environment(self) -> None:
@@ -343,8 +343,8 @@ class BaseStrategy(RankFiles):
     @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks, unless all have agreed to stop."""
-        if launched.has_place(self):
-            launched.tell_failure(exception)
+        if hosted_nodes.has_place(self):
+            launcher.failed(exception)
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)

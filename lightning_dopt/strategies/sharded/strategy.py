@@ -34,7 +34,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes import launched
+from lightning_dopt.processes import hosted_nodes
 from lightning_dopt.processes.devices import unbind_gloo_from_device
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
@@ -207,7 +207,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
     def set_world_ranks(self) -> None:
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
-        if launched.has_place(self):
+        if hosted_nodes.has_place(self):
             # A folder of shards has pickles of all ranks, and every rank would load them.
             self._whole_files = True
             _lightning.save_whole_files(self)

@@ -7,14 +7,16 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_dopt.lightning import Callback, LightningModule, Trainer
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info
 from lightning_dopt.lightning._private import unwrap_optimizer
 from lightning_dopt.strategies.base.losses import validation_loss
 from lightning_dopt.strategies.base.meter import exact
-from lightning_dopt.strategies.sites.batches import count_of, length_of
+from lightning_dopt.strategies.machine.batches import count_of, length_of
+from lightning_dopt.strategies.machine.features.metrics import MetricSharing
+from lightning_dopt.strategies.machine.features.reporter import StatusReports, add_validation
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites.epochs import HostedLoop
-from lightning_dopt.strategies.sites.metrics.shared import SharedMetrics, can_share
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.sites.metrics.shared import SharedMetrics
 
 
 class RoundsCallback(Callback):
@@ -33,10 +35,12 @@ class RoundsCallback(Callback):
 
     def _shared_metrics(self, trainer: Trainer) -> SharedMetrics | None:
         """Start to share metrics at the first call. The run is joined only after all ``on_train_start``. Collective."""
-        if not self._has_started:
+        if not self._has_started and self.rounds.features:
             self._has_started = True
-            if self.rounds.has_calendar and can_share(trainer):
-                self._metrics = SharedMetrics(trainer, self.rounds)
+            if (sharing := self.rounds.feature(MetricSharing)) is not None:
+                self._metrics = SharedMetrics(trainer, sharing)
+            elif self.rounds.rules.has_calendar and not self.rounds.rules.shares_metrics:
+                rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 
     def _close_metrics(self) -> None:
@@ -53,7 +57,7 @@ class RoundsCallback(Callback):
             metrics.publish_scores()
         # The module may have validated by itself before the first step.
         if trainer.global_step == 0:
-            self.rounds.add_validation(trainer.callback_metrics)
+            add_validation(self.rounds, trainer.callback_metrics)
         self.rounds.before_step(may_skip=pl_module.automatic_optimization)
         self.loop.before_batch()
         self.rounds.add_samples(count_of(pl_module, batch), length_of(batch))
@@ -101,9 +105,10 @@ class RoundsCallback(Callback):
         def report() -> None:
             loss = validation_loss(trainer.callback_metrics)
             if loss != before:
-                self.rounds.add_validation(trainer.callback_metrics)
+                add_validation(self.rounds, trainer.callback_metrics)
 
-        self.rounds.before_last_reading = report
+        if (reports := self.rounds.feature(StatusReports)) is not None:
+            reports.before_last = report
 
     @override
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -113,7 +118,7 @@ class RoundsCallback(Callback):
         values: dict[str, Any] = dict(trainer.callback_metrics)
         if self._metrics is not None:
             values |= self._metrics.before_monitors()
-        self.rounds.add_validation(values)
+        add_validation(self.rounds, values)
 
     @override
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:

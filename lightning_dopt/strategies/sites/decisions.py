@@ -13,7 +13,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_dopt.lightning import EarlyStopping
-from lightning_dopt.strategies.sites.schedules import is_counting, move_to
+from lightning_dopt.strategies.machine.schedules import is_counting, move_to
 from lightning_dopt_command.store.calendar import Calendar
 
 _OF_PLATEAU = ("best", "num_bad_epochs", "cooldown_counter")

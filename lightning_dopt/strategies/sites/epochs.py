@@ -13,14 +13,16 @@ from typing_extensions import override
 from lightning_dopt._utils.patch import patch, wrap
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.lightning import Trainer, _private, rank_zero_info
-from lightning_dopt.sites.outcome.verdict import LOCKSTEP
+from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.machine import schedules
+from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites import _private_epochs as private
-from lightning_dopt.strategies.sites import lengths, limits, schedules
+from lightning_dopt.strategies.sites import lengths, limits
 from lightning_dopt.strategies.sites.decisions import Decisions
 from lightning_dopt.strategies.sites.missed_epochs import pass_epochs
 from lightning_dopt.strategies.sites.reading import PassCounter
-from lightning_dopt.strategies.sites.rounds import SiteRounds
 from lightning_dopt.strategies.sites.step_schedulers import StepSchedulers
 from lightning_dopt_command.store.calendar import AT_LIMIT, Calendar, LoopReport
 
@@ -47,7 +49,7 @@ class HostedLoop(TrainerLoop):
         super().__init__(trainer)
         self._patches = ExitStack()
         self._decisions = Decisions(trainer)
-        self._schedulers = StepSchedulers(trainer, lambda kind, line: self._rounds.find(kind, line))
+        self._schedulers = StepSchedulers(trainer, lambda kind, line: find(self._rounds, kind, line))
         self._is_shared = False
         self._saved: Callable[[], Mapping[str, Any]] = dict
         self._has_epoch_factor = False
@@ -113,8 +115,8 @@ class HostedLoop(TrainerLoop):
         """Decide for which length the schedules were built. The machines that start together have all told theirs by now."""
         factor = self._epoch_factor(waits=False)
         own_length = self._own_length if self._own_length > 0 else math.inf
-        if self._rounds.self_check is not None:
-            self._rounds.self_check.hashes_samples = not any(
+        if (check := self._rounds.feature(SelfCheck)) is not None:
+            check.hashes_samples = not any(
                 getattr(callback, "is_private", False) for callback in self.trainer.callbacks
             )
         self._schedulers.choose_length(factor, own_length)
@@ -295,7 +297,7 @@ class HostedLoop(TrainerLoop):
     def _agree_on_epoch(self) -> None:
         """Load the data of the epoch that begins, and give it the steps in which the machines read them."""
         rounds = self._rounds
-        if rounds.format < 4 or rounds.has_last_model:
+        if not rounds.rules.agrees_on_lengths or rounds.has_last_model:
             return
         self.trainer.fit_loop.setup_data()
         self._reading.begin_pass()
@@ -331,7 +333,7 @@ class HostedLoop(TrainerLoop):
     def _check_epoch(self) -> None:
         """Tell the self-check what this machine has read, if the epoch was meant to read all data."""
         trainer = self.trainer
-        check = self._rounds.self_check
+        check = self._rounds.feature(SelfCheck)
         if check is None:
             return
         check.collect_samples()
@@ -348,13 +350,15 @@ class HostedLoop(TrainerLoop):
     def note_gather(self) -> None:
         """Warn that ``all_gather`` leaves out the other machines, if the run has any."""
         if self._is_shared and self._rounds.active:
-            self._rounds.find(
-                "gather", f"self.all_gather returns only this machine's values during training; {LOCKSTEP}"
+            find(
+                self._rounds,
+                "gather",
+                f"self.all_gather returns only this machine's values during training; {LOCKSTEP}",
             )
 
     def observe(self, batch: Any) -> None:
         """Show the self-check a batch before it moves to the device."""
-        check = self._rounds.self_check if self._script is not None else None
+        check = self._rounds.feature(SelfCheck) if self._script is not None else None
         if check is None:
             return
         if self.trainer.training:

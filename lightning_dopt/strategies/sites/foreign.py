@@ -9,8 +9,9 @@ from pathlib import Path
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Trainer, rank_zero_warn
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.base import BaseStrategy
-from lightning_dopt.strategies.sites import fits, hosted, trials
+from lightning_dopt.strategies.base.checks import has_tuner
 
 
 def check_strategy(trainer: Trainer) -> None:
@@ -19,16 +20,16 @@ def check_strategy(trainer: Trainer) -> None:
     Raises:
         ValueError: the command's first fit cannot join the run, and seems to be its only one.
     """
-    if not hosted.is_launched() or isinstance(trainer.strategy, BaseStrategy):
+    if not launcher.is_launched() or isinstance(trainer.strategy, BaseStrategy):
         return
-    if os.environ.get(hosted.LOCAL_FITS) or getattr(trainer, "fast_dev_run", False):
+    if os.environ.get(launcher.LOCAL_FITS) or getattr(trainer, "fast_dev_run", False):
         return
     line = (
         f"{type(trainer.strategy).__name__}: cannot join the run of `dopt host` or `dopt join`, so this fit stays on this "
         'machine; use Trainer(strategy="slow_link"), or add --local_fits before the -- if you intend that'
     )
     # A search before the run and a linear probe after it are often meant to be local.
-    if not fits.taken() and not trials.has_tuner(trainer) and not _has_further_training():
+    if not launcher.taken() and not has_tuner(trainer) and not _has_further_training():
         raise RefusalError(line)
     rank_zero_warn(line)
 

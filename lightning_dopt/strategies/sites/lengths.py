@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from lightning_dopt.sites import gathering
-from lightning_dopt.strategies.sites.identity import own_name
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.sites.features import gathering
+from lightning_dopt.strategies.machine.identity import own_name
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 
 
@@ -20,7 +20,6 @@ def epoch_factor(rounds: SiteRounds, own: LoopReport, waits: bool) -> float | No
     """
 
     async def agree() -> float | None:
-        assert rounds.entry is not None
         calendar = await gathering.first_epoch(rounds.entry, own, waits)
         own_rate = max(own.rate, own.least_rate)
         if calendar is None or len(calendar.readers) < 2 or not (calendar.forecast.rate and own_rate):

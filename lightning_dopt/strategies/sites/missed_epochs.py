@@ -6,9 +6,9 @@ from typing import Any
 
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
+from lightning_dopt.strategies.machine.schedules import out_of_order
 from lightning_dopt.strategies.sites import _private_epochs as private
 from lightning_dopt.strategies.sites.decisions import schedulers_of
-from lightning_dopt.strategies.sites.schedules import out_of_order
 
 
 def pass_epochs(trainer: Any, until: int) -> None:

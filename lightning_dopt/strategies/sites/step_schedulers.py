@@ -1,4 +1,4 @@
-"""The learning-rate schedulers of a Trainer that move with its steps, in a hosted run; see :mod:`.schedules`."""
+"""The learning-rate schedulers of a Trainer that move with its steps, in a hosted run; see :mod:`..machine.schedules`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt.lightning import rank_zero_info
-from lightning_dopt.sites.outcome.verdict import LOCKSTEP
-from lightning_dopt.strategies.sites import schedules
+from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
+from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.sites.decisions import schedulers_of
 from lightning_dopt.strategies.sites.reading import PassCounter
 
@@ -30,7 +30,7 @@ class StepSchedulers:
         self._trainer = trainer
         self._find = find
         self.hash = ""
-        """See :func:`.schedules.hash_of`."""
+        """See :func:`..machine.schedules.hash_of`."""
         self.position = 0
         """The position of the schedulers with ``interval="step"``."""
         self.epoch_factor: float | None = None
@@ -145,6 +145,6 @@ class StepSchedulers:
             )
 
     def after_manual_batch(self, batches: Callable[[], float | None], is_at_edge: bool) -> None:
-        """Move the schedulers that the user's code steps; see :meth:`.schedules.ManualSchedule.after_batch`."""
+        """Move the schedulers that the user's code steps; see :meth:`..machine.schedules.ManualSchedule.after_batch`."""
         for schedule in self._manual:
             schedule.after_batch(batches(), is_at_edge)

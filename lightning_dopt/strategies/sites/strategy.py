@@ -8,7 +8,6 @@ import tempfile
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
@@ -36,22 +35,23 @@ from lightning_dopt.lightning import (
     rank_zero_warn,
 )
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.processes import launcher
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.options import OWNER, Averaging, SiteOptions
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.driver import MachineEngine
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
+from lightning_dopt.strategies.machine.leader import Leader, StoppedError
+from lightning_dopt.strategies.machine.options import begin_fit, store_url
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
-from lightning_dopt.strategies.sites import fits, hosted, trials
-from lightning_dopt.strategies.sites.best import BestScores
+from lightning_dopt.strategies.sites import trials
 from lightning_dopt.strategies.sites.callback import RoundsCallback
 from lightning_dopt.strategies.sites.epochs import HostedLoop
-from lightning_dopt.strategies.sites.leader import Leader, StoppedError
 from lightning_dopt.strategies.sites.metrics.notices import say_own_data_only
-from lightning_dopt.strategies.sites.restart import RestartCheckpoint
-from lightning_dopt.strategies.sites.rounds import SiteRounds
+from lightning_dopt.strategies.sites.restart import SiteRestart
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.log import MODEL, SECRET
 
@@ -137,7 +137,7 @@ class AtSite(BaseStrategy):
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
     ) -> None:
-        self.url = hosted.store_url(OWNER, url)
+        self.url = store_url(OWNER, url)
         if plan is None:
             plan = plans.slow_link()
         self.between: Plan = as_part(OWNER, "plan", plan, Plan, plans.published())
@@ -146,9 +146,9 @@ class AtSite(BaseStrategy):
         self.inside = check_choice(OWNER, "inside", inside, ("ddp", "sharded"))
         seconds = check_duration(OWNER, "timeout", timeout).total_seconds()
         if name is None:
-            name = hosted.site_name()
+            name = launcher.site_name()
         if weight is None:
-            weight = hosted.weight()
+            weight = launcher.weight()
         self.site_options = SiteOptions(
             name,
             min_sites,
@@ -159,7 +159,7 @@ class AtSite(BaseStrategy):
             averaging,
             pace,
             seconds,
-            folder=hosted.folder(),
+            folder=launcher.folder(),
             weight=weight,
         )
         self.store_options = dict(store_options or {})
@@ -173,8 +173,7 @@ class AtSite(BaseStrategy):
         self._trial: tempfile.TemporaryDirectory[str] | None = None
         self._script_process = os.getpid()
         self._has_tuned = False
-        self._restart: RestartCheckpoint | None = None
-        self._best: BestScores | None = None
+        self._restart: SiteRestart | None = None
         self._is_in_round = False
         of_lightning = {
             "accelerator": accelerator,
@@ -217,17 +216,16 @@ class AtSite(BaseStrategy):
             url = self._trial.name
             options = SiteOptions(options.name, shares=options.shares)
             rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
-        url, options = fits.begin(url, options, self._script_process)
+        url, options = begin_fit(url, options, self._script_process)
         _, self._resume.run_number = series.split(url)
         self.began_earlier = rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
-        rounds.loaders.shares_epochs = rounds.has_calendar
+        rounds.loaders.shares_epochs = rounds.rules.has_calendar
         self._undo_watch = rounds.loaders.watch(trainer)
-        if rounds.has_calendar:
+        if rounds.rules.has_calendar:
             loop.enter(rounds, lambda: self._resume.loop or {})
         if options.folder is not None:
-            self._restart = RestartCheckpoint(options.folder / "restart" / "checkpoint", trainer, rounds)
-            self._best = BestScores(options.folder / "restart")
+            self._restart = SiteRestart(options.folder / "restart", trainer, rounds)
 
     @override
     def agree_on_checkpoint(self, trainer: Any, path: Any) -> Any:
@@ -242,16 +240,8 @@ class AtSite(BaseStrategy):
     async def _stored_run(self) -> str | None:
         """Return the token that identifies the run; ``None`` if it has no model yet."""
         assert self._rounds is not None
-        assert self._rounds.entry is not None
         model = await self._rounds.entry.source.read_whole(MODEL)
         return None if model is None else str(json.loads(model)["creator"])
-
-    @override
-    def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
-        """Read a checkpoint. The one that this machine has written for its restart may hold any object of the script."""
-        if self._restart is not None and self._restart.is_resuming and "weights_only" in kwargs:
-            kwargs["weights_only"] = False
-        return super().load_checkpoint(checkpoint_path, **kwargs)
 
     @override
     def setup(self, trainer: Any) -> None:
@@ -259,13 +249,11 @@ class AtSite(BaseStrategy):
         super().setup(trainer)
         if self._callback is not None:
             trainer.callbacks.insert(0, self._callback)
-            if self._callback.rounds.has_calendar:
+            if self._callback.rounds.rules.has_calendar:
                 self._callback.loop.note_schedulers()
         if self._restart is None:
             return
-        # The first notes the best checkpoint before any hook can crash. The last saves what all hooks have done.
-        trainer.callbacks.insert(1, self._best)
-        trainer.callbacks.append(self._restart)
+        self._restart.attach(position=1)
         if not self._restart.fits_optimizers():
             _private.resume_from(trainer, {})
             self._resume.forget()
@@ -308,13 +296,13 @@ class AtSite(BaseStrategy):
             return
         saved, self._resume.loaded = self._resume.loaded, None
         assert self._callback is not None
-        if self._rounds.has_calendar:
+        if self._rounds.rules.has_calendar:
             self._callback.loop.start()
         self._rounds.join(saved, self._resume.reseed, self.ledger)
-        if self._rounds.has_calendar:
+        if self._rounds.rules.has_calendar:
             self._callback.loop.joined()
-        if self._best is not None:
-            self._best.restore(self._trainer, self._rounds.loaders.run)
+        if self._restart is not None:
+            self._restart.best.restore(self._trainer, self._rounds.loaders.run)
 
     @property
     def _is_tuning(self) -> bool:
@@ -335,8 +323,8 @@ class AtSite(BaseStrategy):
         """Send an object to the ranks of this machine. The result of a search for the learning rate is that of all machines."""
         sent: Any = super().broadcast(obj, src)
         if self._rounds is not None and self._has_tuned and not self._rounds.active and trials.is_curve(sent):
-            entry: Any = self._rounds.entry
-            sent = self._run(partial(trials.shared_curve, entry, self._trainer, sent))
+            rounds, curve = self._rounds, sent
+            sent = self._run(lambda: trials.shared_curve(rounds.entry, self._trainer, curve))
         return cast(T, sent)
 
     @override
@@ -417,15 +405,15 @@ class AtSite(BaseStrategy):
         if self._rounds is not None and self._rounds.active and not self.interrupted:
             self._rounds.finish()
             self._resume.site = self._rounds.own_state(collective=False)
-            fits.finished()
+            launcher.finished()
         super().finish_training()
 
     @override
     def on_train_end(self) -> None:
         """Leave one model on all machines, also after the hooks of callbacks and of the module."""
         # A machine that came after the end has no checkpoint yet.
-        if self._best is not None and not self._is_tuning:
-            self._best.save_if_missed(self._trainer)
+        if self._restart is not None and not self._is_tuning:
+            self._restart.best.save_if_missed(self._trainer)
         super().on_train_end()
         if self._rounds is not None and not self.interrupted:
             self._rounds.after_last_hooks()
@@ -433,12 +421,12 @@ class AtSite(BaseStrategy):
     @override
     def on_exception(self, exception: BaseException) -> None:
         """Tell the launcher whether a restart can help, and save what it needs."""
-        fits.failed(exception)
+        launcher.failed(exception)
         restart = self._restart
         if restart is not None and restart.is_resuming and isinstance(exception, Exception):
             rank_zero_warn(f"resuming from {restart.path} has failed; the next start loads only the run's model")
             restart.remove()
-            fits.joined()
+            launcher.joined()
         elif restart is not None and self._can_save_after_error:
             restart.save_at_exit()
         super().on_exception(exception)
@@ -452,11 +440,9 @@ class AtSite(BaseStrategy):
         """Leave in the machine's folder what the launcher and a later start need."""
         trainer = self._trainer
         restart, self._restart = self._restart, None
-        best, self._best = self._best, None
-        if restart is None or best is None:
+        if restart is None:
             return
-        trainer.callbacks[:] = [c for c in trainer.callbacks if c is not restart and c is not best]
-        best.end(trainer)
+        restart.detach()
         if trainer.interrupted:
             return
         has_joined = bool(rounds.loaders.run)
@@ -464,8 +450,8 @@ class AtSite(BaseStrategy):
             self.store.after_saves(restart.remove)
         # A fit that its checkpoint has left nothing to train counts too, but the call of a tuner does not.
         if not self._has_tuned:
-            fits.joined()
-        fits.finished()
+            launcher.joined()
+        launcher.finished()
 
     @override
     def teardown(self) -> None:
@@ -589,7 +575,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         return state
 
 
-class ShardedSiteStrategy(AtSite, ShardedStrategy):  # type: ignore[misc]
+class ShardedSiteStrategy(AtSite, ShardedStrategy):
     """A site with FSDP2 over its ranks, as ``SiteStrategy(inside="sharded")`` creates it. See :class:`SiteStrategy`."""
 
     @override

@@ -5,21 +5,15 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from typing import Any
 
 from lightning_dopt.lightning import Trainer
+from lightning_dopt.processes import launcher
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.joining import RunEntry
-from lightning_dopt.strategies.sites import fits, script
+from lightning_dopt.strategies.machine import script
 
 Curve = dict[str, list[float]]
 """The learning rates and the losses of a search."""
-
-
-def has_tuner(trainer: Any) -> bool:
-    """Return whether a Trainer has one of Lightning's tuners among its callbacks."""
-    classes = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
-    return bool(classes & {"LearningRateFinder", "BatchSizeFinder"})
 
 
 def is_curve(value: object) -> bool:
@@ -32,7 +26,7 @@ async def shared_curve(entry: RunEntry, trainer: Trainer, own: Curve) -> Curve:
     # An edited script must not get the result of an earlier search.
     first_rates = [f"{rate:.4g}" for rate in own["lr"][:2]]
     search = json.dumps([first_rates, script.of_module(trainer.lightning_module)], sort_keys=True)
-    key = f"trials/{fits.count_trial()}-{hashlib.sha256(search.encode()).hexdigest()[:16]}"
+    key = f"trials/{launcher.count_trial()}-{hashlib.sha256(search.encode()).hexdigest()[:16]}"
     client = entry.client
     content = None
     if entry.decides:

@@ -7,9 +7,9 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-from ...errors import InputError
-from ...placeholders import placeholder_doubts, placeholders
-from ...wording import listed
+from ..._common.errors import InputError
+from ..._common.placeholders import placeholder_doubts, placeholders
+from ..._common.wording import listed
 
 EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
 """What numpy, pandas, spreadsheets and databases write into an empty cell."""

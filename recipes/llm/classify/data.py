@@ -17,11 +17,11 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
-from ...classifier import build_network
-from ...data_sharing import PAD, can_compare, gather
-from ...errors import InputError
-from ...given_classes import spelled
-from ...wording import listed
+from ..._common.classifier import build_network
+from ..._common.data_sharing import PAD, can_compare, gather
+from ..._common.errors import InputError
+from ..._common.given_classes import spelled
+from ..._common.wording import listed
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
 from ..finetune.dataset import Split

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from lightning_dopt.files import FileError, lines, suffix
 
-from ...splits import names_of_splits
-from ...wording import listed
+from ..._common.splits import names_of_splits
+from ..._common.wording import listed
 from ..finetune.files import format_of
 from .records import LabeledColumns, label_name
 

@@ -20,9 +20,9 @@ from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
-from ...classifier import Classifier
-from ...data_sharing import on_every_rank
-from ...errors import InputError
+from ..._common.classifier import Classifier
+from ..._common.data_sharing import on_every_rank
+from ..._common.errors import InputError
 from ..finetune import runs
 from ..finetune.pretrained import Tokenization
 from ..finetune.runs import another_run

@@ -14,9 +14,9 @@ from lightning_dopt.lowrank.saved import from_pretrained
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.pretrained.lora import targeted
 
-from ...classifier import places_in_head, reorder
-from ...errors import InputError
-from ...wording import listed
+from ..._common.classifier import places_in_head, reorder
+from ..._common.errors import InputError
+from ..._common.wording import listed
 from ..finetune import pretrained
 from ..finetune.pretrained import Tokenization
 from .records import label_name

@@ -12,7 +12,7 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from ..finetune.messages import as_text, is_empty, normalized
 from ..finetune.records import Columns, ColumnsError
 

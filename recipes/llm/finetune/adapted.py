@@ -11,7 +11,7 @@ from typing_extensions import override
 from lightning_dopt.export import adapters
 from lightning_dopt.pretrained import causal_lm
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from .model import CausalLM
 from .pretrained import Tokenization
 

@@ -18,7 +18,7 @@ from filelock import FileLock, Timeout
 
 from lightning_dopt import files as readers
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from . import stored
 from .stored import Examples
 

@@ -12,7 +12,7 @@ from torch import nn
 from lightning_dopt.strategies.pipeline.runtime import Family, Program, check
 from lightning_dopt_command.units import as_bytes
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from .data import TextData
 from .memory import Needs
 

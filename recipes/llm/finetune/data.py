@@ -22,12 +22,12 @@ from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
-from ...continuing import continuing
-from ...data_sharing import PAD, Shares, gather, on_every_rank
-from ...data_weights import DataWeights
-from ...errors import InputError
-from ...splits import NO_TEST_SPLIT, split_of_path
-from ...wording import listed
+from ..._common.continuing import continuing
+from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
+from ..._common.data_weights import DataWeights
+from ..._common.errors import InputError
+from ..._common.splits import NO_TEST_SPLIT, split_of_path
+from ..._common.wording import listed
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate

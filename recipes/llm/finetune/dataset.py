@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset
 from typing_extensions import override
 
-from ...data_sharing import PAD
+from ..._common.data_sharing import PAD
 from .copies import Passages
 from .stored import IGNORED, Examples, shifted
 

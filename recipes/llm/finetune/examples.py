@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from lightning_dopt.files import first_line
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from . import parallel, stored
 from .chats import ChatTokens, LostError, Tokens, UnspellableError, is_answer
 from .parallel import Placed

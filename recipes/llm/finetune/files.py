@@ -12,9 +12,9 @@ from pathlib import Path
 
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_text, suffix, walk
 
-from ...errors import InputError
-from ...splits import names_of_splits, split_of_path
-from ...wording import listed
+from ..._common.errors import InputError
+from ..._common.splits import names_of_splits, split_of_path
+from ..._common.wording import listed
 from .outputs import without_outputs
 
 FORMATS = {

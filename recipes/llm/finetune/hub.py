@@ -14,9 +14,9 @@ from typing import Any
 from lightning_dopt.files import first_line
 from lightning_dopt_command import atomic
 
-from ...errors import InputError
-from ...splits import split_of
-from ...wording import listed
+from ..._common.errors import InputError
+from ..._common.splits import split_of
+from ..._common.wording import listed
 from .files import format_of
 
 _PREFIX = re.compile(r"hf://(datasets/)?|https://huggingface\.co/datasets/")

@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_dopt.files import lines
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from .messages import Number, is_chat, normalized
 from .records import Columns
 

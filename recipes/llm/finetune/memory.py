@@ -21,7 +21,7 @@ from lightning_dopt.pretrained.layers import matrices
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
 from lightning_dopt_command.units import as_bytes
 
-from ...errors import InputError
+from ..._common.errors import InputError
 
 ADVICE = (
     "try --model.lora 8 --model.quantize 4 --model.dtype bfloat16, or split the model over several machines with "

@@ -18,10 +18,10 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.own_stages import IN_RANK_FILES, refuse_without_weights
 from lightning_dopt.tools import check_choice, check_float, check_int
 
-from ...data_sharing import has_unseen_replicas
-from ...errors import InputError
-from ...length import WholeRun
-from ...rates import planned_factor, rate_factor
+from ..._common.data_sharing import has_unseen_replicas
+from ..._common.errors import InputError
+from ..._common.length import WholeRun
+from ..._common.rates import planned_factor, rate_factor
 from ..precision import Bfloat16
 from . import memory, packing, pretrained, runs, speeds
 from .data import TextData

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 from typing_extensions import override
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from .dataset import Split
 
 Separation = Callable[[Any, Tensor], dict[str, Tensor]]

@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from lightning_dopt.files import COMPRESSED
 
-from ...loading import as_fetched
+from ..._common.loading import as_fetched
 from .files import format_of
 
 T = TypeVar("T")

@@ -22,8 +22,8 @@ from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.pretrained import causal_lm
 
-from ...errors import InputError
-from ...wording import listed
+from ..._common.errors import InputError
+from ..._common.wording import listed
 from .chats import ChatTokens
 from .template import plain_template
 

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from lightning_dopt.lightning import Trainer
 
-from ...data_sharing import gather
-from ...errors import InputError
+from ..._common.data_sharing import gather
+from ..._common.errors import InputError
 
 
 class _PublicFacts(NamedTuple):

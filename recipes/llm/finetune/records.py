@@ -9,7 +9,7 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from .messages import Message, as_chat, as_list, as_messages, as_text, is_empty, normalized
 
 

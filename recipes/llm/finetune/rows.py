@@ -18,7 +18,7 @@ from typing import Any
 from lightning_dopt.files import EncodingError, first_line, lines, read_table, read_text, suffix
 from lightning_dopt.files.tables import Table, read_without_header
 
-from ...errors import InputError
+from ..._common.errors import InputError
 from . import files, json_rows
 from .json_rows import Rows
 from .messages import is_chat, normalized

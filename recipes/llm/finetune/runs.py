@@ -12,8 +12,8 @@ from torch import nn
 from lightning_dopt.strategies import ZerothOrderStrategy
 from lightning_dopt.tools import check_float
 
-from ...data_sharing import gather
-from ...errors import InputError
+from ..._common.data_sharing import gather
+from ..._common.errors import InputError
 
 RunIdentity = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""

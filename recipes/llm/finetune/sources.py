@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...errors import InputError
-from ...splits import split_of
+from ..._common.errors import InputError
+from ..._common.splits import split_of
 from . import files, hub
 
 Find = Callable[[str, str, bool], dict[str, list[Path]]]

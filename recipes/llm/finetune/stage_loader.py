@@ -19,9 +19,9 @@ from lightning_dopt.strategies.pipeline.runtime import Family, Stage, cut, make_
 from lightning_dopt.strategies.pipeline.runtime.families import block_stages, family_of, family_units
 from lightning_dopt.tools import release_freed_memory
 
-from ...data_sharing import gather, on_every_rank
-from ...errors import InputError
-from ...wording import listed
+from ..._common.data_sharing import gather, on_every_rank
+from ..._common.errors import InputError
+from ..._common.wording import listed
 from . import loss, memory, pretrained, runs, speeds
 from .cuts import Cuts, Device
 from .stored import IGNORED

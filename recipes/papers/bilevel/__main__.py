@@ -53,9 +53,9 @@ from lightning_dopt import BilevelStrategy, ReplicaStrategy, Ring
 from lightning_dopt.strategies.bilevel.runtime import BilevelPlan, double_loop, dsoba, soba, sparkle
 from lightning_dopt.topology import SymmetricExponential, Topology
 
-from ...options import Options
-from ...plots import log_scale
-from ...processes import on_ranks
+from ..._common.options import Options
+from ..._common.plots import log_scale
+from ..._common.processes import on_ranks
 from .data import TwoLevelData
 from .model import Classifier, DecayTuning, HyperCleaning
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ...options import positive
+from ..._common.options import positive
 from .. import figures
 from . import quadratics, wrong_labels
 

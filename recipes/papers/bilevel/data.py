@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.tools import check_choice, check_float, check_int
 
-from ...loading import memory_loader
+from ..._common.loading import memory_loader
 from ...vision import files
 
 Batch = tuple[Tensor, Tensor, Tensor]

@@ -23,7 +23,7 @@ from lightning_dopt.comm import SimulatedWorld, World
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
-from ...processes import on_ranks
+from ..._common.processes import on_ranks
 from ..digits import CLASSES, PIXELS
 from ..experiment import Row, command, fit
 from .data import Graphs, counted, digit_graph

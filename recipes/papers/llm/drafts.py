@@ -14,7 +14,7 @@ import transformers
 from lightning_dopt import ProcessGroupWorld
 from lightning_dopt.contrib.inference import draft_and_verify
 
-from ...processes import on_ranks
+from ..._common.processes import on_ranks
 from ..experiment import Row, command
 
 

@@ -18,7 +18,7 @@ from lightning_dopt import ShardedStrategy
 from lightning_dopt.contrib.inference import prefill
 from lightning_dopt.lightning import LightningModule, Trainer
 
-from ...processes import on_ranks
+from ..._common.processes import on_ranks
 from ..experiment import QUIET, Row, command
 
 

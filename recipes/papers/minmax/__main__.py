@@ -49,9 +49,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer, seed_everythin
 from lightning_dopt import Ascend, Identity, Plan, RandK, ReplicaStrategy, Sync, TopK, plans
 from lightning_dopt.compress import QSGD, Compressor
 
-from ...options import Options
-from ...plots import log_scale
-from ...processes import on_ranks
+from ..._common.options import Options
+from ..._common.plots import log_scale
+from ..._common.processes import on_ranks
 from .games import Bilinear, Game, Pictures
 
 OUT = Path("runs") / "minmax"

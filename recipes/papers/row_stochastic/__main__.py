@@ -14,8 +14,8 @@ from typing import get_args
 
 from lightning_dopt.topology import NodeRule
 
-from ...options import positive
-from ...plots import log_scale
+from ..._common.options import positive
+from ..._common.plots import log_scale
 from .cifar import Cifar
 from .least_squares import LeastSquares
 from .strategies import Outcome, cases, compare

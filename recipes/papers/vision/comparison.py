@@ -18,7 +18,7 @@ from torch.nn import functional
 from lightning_dopt import Plan, ReplicaStrategy
 from lightning_dopt.callbacks import CommReport
 
-from ...processes import on_ranks
+from ..._common.processes import on_ranks
 from ...vision.data import ImageData
 
 POINTS = 12  # measurements per training

@@ -49,8 +49,8 @@ from lightning_dopt import Int8, TopK, plans
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology import Complete, OnePeerExponential, Ring, Tree
 
-from ...options import Options
-from ...plots import log_scale
+from ..._common.options import Options
+from ..._common.plots import log_scale
 from ...vision import files
 from ...vision.data import ImageData
 from .comparison import Method, Outcome, compare

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from lightning.pytorch.callbacks import LambdaCallback
 
-from lightning_dopt.strategies.sites import reporter
+from lightning_dopt.strategies.machine.features import reporter
 from lightning_dopt_command import readings
 from lightning_dopt_command.overview.commands import command
 from lightning_dopt_command.overview.facts import overview_of

@@ -9,8 +9,8 @@ import torch
 from torch.utils import data
 
 from lightning_dopt.data.sampler import PartitionSampler
-from lightning_dopt.strategies.sites.identity import DataNames
-from lightning_dopt.strategies.sites.samplers import Draws, as_numbers, places_of
+from lightning_dopt.strategies.machine.identity import DataNames
+from lightning_dopt.strategies.machine.samplers import Draws, as_numbers, places_of
 
 NAMES = DataNames("a key")
 

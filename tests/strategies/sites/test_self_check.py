@@ -10,9 +10,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim import lr_scheduler
 from torch.utils import data
 
+from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.model import read_model
-from lightning_dopt.sites.outcome.observations import Report
-from lightning_dopt.strategies.sites import samplers
+from lightning_dopt.strategies.machine import samplers
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
 from tests.support.hosted_scripts import findings, hosted

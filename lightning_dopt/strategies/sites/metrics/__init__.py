@@ -2,5 +2,5 @@
 
 ``shared`` follows the fit. ``merging`` replaces the metrics of one validation, with the arithmetic of ``sums``. ``monitors``
 finds what reads them, ``best`` handles the checkpoints, and ``splits`` finds samples that leak between machines.
-``notices`` says what is not covered. :mod:`lightning_dopt.sites.metrics` has the protocol.
+``notices`` says what is not covered. :mod:`lightning_dopt.sites.features.metrics` has the protocol.
 """

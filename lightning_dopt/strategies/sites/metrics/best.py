@@ -19,9 +19,9 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints import replica_files
 from lightning_dopt.lightning import ModelCheckpoint
 from lightning_dopt.sites import snapshots, trees
-from lightning_dopt.sites.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
+from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
+from lightning_dopt.strategies.machine.tensors import is_sharded
 from lightning_dopt.strategies.sites.metrics.merging import can_be_sent
-from lightning_dopt.strategies.sites.tensors import is_sharded
 
 _OF_THE_MACHINE = (
     "callbacks",

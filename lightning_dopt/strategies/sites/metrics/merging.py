@@ -15,7 +15,7 @@ from torchmetrics import Metric
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.sites import trees
-from lightning_dopt.sites.metrics.exchange import Merge, Merged, Part
+from lightning_dopt.sites.features.metrics.exchange import Merge, Merged, Part
 from lightning_dopt.strategies.base.losses import loss_name, scalar
 from lightning_dopt.strategies.sites.metrics import _private, sums
 from lightning_dopt.strategies.sites.metrics.monitors import monitored

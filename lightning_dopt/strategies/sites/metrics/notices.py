@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from lightning_dopt.lightning import TrainerFn, rank_zero_info, rank_zero_warn
-from lightning_dopt.strategies.sites import hosted
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.sites.metrics import _private
 from lightning_dopt.strategies.sites.metrics.merging import OF_THE_MACHINE, MergedValidation
 from lightning_dopt.strategies.sites.metrics.monitors import monitored
@@ -17,7 +17,7 @@ _MOST_NAMES = 6
 
 def say_own_data_only(trainer: Any) -> None:
     """Mark the metrics of ``validate`` and ``test`` under a launcher. They take no part in a run."""
-    if hosted.is_launched() and trainer.state.fn in (TrainerFn.VALIDATING, TrainerFn.TESTING):
+    if launcher.is_launched() and trainer.state.fn in (TrainerFn.VALIDATING, TrainerFn.TESTING):
         rank_zero_info(f"The metrics of trainer.{trainer.state.fn.value} cover this machine only, also with sync_dist")
 
 

@@ -9,28 +9,19 @@ from contextlib import ExitStack
 from typing import Any
 
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
-from lightning_dopt.lightning import CombinedLoader, rank_zero_info, rank_zero_warn, sized_len
-from lightning_dopt.sites.metrics.best import BestExchange
-from lightning_dopt.sites.metrics.exchange import LAST_SILENCE, Merge, Merged, MetricExchange
-from lightning_dopt.sites.metrics.roster import Profile, Roster
+from lightning_dopt.lightning import CombinedLoader, rank_zero_warn, sized_len
+from lightning_dopt.sites.features.metrics.best import BestExchange
+from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, MetricExchange
+from lightning_dopt.sites.features.metrics.roster import Profile, Roster
 from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.base.losses import scalar
+from lightning_dopt.strategies.machine.features.metrics import MetricSharing
+from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.sites.metrics import _private, monitors
 from lightning_dopt.strategies.sites.metrics.best import BestCheckpoints
 from lightning_dopt.strategies.sites.metrics.merging import MergedValidation
 from lightning_dopt.strategies.sites.metrics.notices import Notices
 from lightning_dopt.strategies.sites.metrics.sums import Sums
-from lightning_dopt.strategies.sites.rounds import SiteRounds
-
-LEAVE_SECONDS = 3.0
-
-
-def can_share(trainer: Any) -> bool:
-    """Return whether the store can decide between the results of two machines, and say so if it cannot."""
-    if trainer.strategy.site_options.closer is None:
-        return True
-    rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
-    return False
 
 
 class SharedMetrics:
@@ -38,7 +29,7 @@ class SharedMetrics:
 
     Args:
         trainer: The Trainer.
-        rounds: The rounds of this machine.
+        sharing: The feature of this machine's rounds.
     """
 
     # On rank 0 only:
@@ -46,9 +37,10 @@ class SharedMetrics:
     _exchange: MetricExchange
     _best_exchange: BestExchange
 
-    def __init__(self, trainer: Any, rounds: SiteRounds) -> None:
+    def __init__(self, trainer: Any, sharing: MetricSharing) -> None:
         self.trainer = trainer
-        self.rounds = rounds
+        self.rounds = rounds = sharing.rounds
+        self._sharing = sharing
         self._run = rounds.run
         self._leads = rounds.leader.leads
         self._best = BestCheckpoints(trainer)
@@ -67,23 +59,17 @@ class SharedMetrics:
             self._announce()
 
     async def _start(self) -> int:
-        self._roster = roster = Roster(self.rounds.site.entry)
-        self._exchange = MetricExchange(roster)
-        self._best_exchange = BestExchange(roster)
-
-        async def take_part() -> None:
-            await self._best_exchange.withdraw()
-            await roster.beat()
-
-        roster.tasks.spawn(take_part())
-        return await roster.attempt(self._exchange.datasets_before(), LONGEST_WAIT) or 0
+        self._sharing.open(first=lambda: self._best_exchange.withdraw())
+        self._roster = self._sharing.roster
+        self._exchange = self._sharing.exchange
+        self._best_exchange = BestExchange(self._roster)
+        return await self._roster.attempt(self._exchange.datasets_before(), LONGEST_WAIT) or 0
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def spawn() -> None:
             self._roster.tasks.spawn(work)
 
-        assert self.rounds.leader.background is not None
-        self.rounds.leader.background.run(spawn())
+        self.rounds.leader.run_alone(spawn())
 
     def _announce(self) -> None:
         if self._data is not None:
@@ -115,7 +101,7 @@ class SharedMetrics:
         rounds = self.rounds
         self._model = rounds.site.member.site
         if rounds.tensors.shown or rounds.has_last_model:
-            self._model = rounds.site.model_id
+            self._model = rounds.site.mode.model_id
         # A validation of this machine alone, as after a time, gets the number that a shared one would have here.
         number = rounds.validation_number
         self._number = 2 * rounds.loop.step if number is None else number
@@ -154,16 +140,15 @@ class SharedMetrics:
     def _end_validation(self) -> None:
         self._patches.close()
         validation, self._validation = self._validation, None
-        if self.rounds.self_check is not None:
+        if (check := self.rounds.feature(SelfCheck)) is not None:
             loaders = _flattened(self.trainer.val_dataloaders)
             size = sum(sized_len(getattr(loader, "dataset", None)) or 0 for loader in loaders)
-            self.rounds.self_check.after_validation(self._data or "", size)
+            check.after_validation(self._data or "", size)
         if validation is None or not self._leads:
             return
         if validation.data_differ:
             self._from_hooks[self._number] = validation.from_hooks
-        assert self.rounds.leader.background is not None
-        self.rounds.leader.background.run(self._end())
+        self.rounds.leader.run_alone(self._end())
         self._notices.after_validation(validation, self.rounds.has_last_model)
         if not validation.data_differ and not self._is_borrowed(validation):
             self._notices.name_unequal(validation.changed(tolerance=0.01))
@@ -206,8 +191,7 @@ class SharedMetrics:
     def close(self) -> None:
         """Remove all patches, and tell the other machines not to wait for this one."""
         self._patches.close()
-        if self.rounds.leader.background is not None:
-            self.rounds.leader.background.run(self._roster.leave(LEAVE_SECONDS))
+        self._sharing.leave()
 
 
 def _flattened(loaders: Any) -> list[Any]:

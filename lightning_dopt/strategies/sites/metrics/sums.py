@@ -12,7 +12,7 @@ from torchmetrics import Metric
 from torchmetrics.utilities.data import dim_zero_cat
 
 from lightning_dopt.lightning import move_data_to_device
-from lightning_dopt.sites.metrics.exchange import Part
+from lightning_dopt.sites.features.metrics.exchange import Part
 from lightning_dopt.strategies.sites.metrics import _private
 
 Sum: TypeAlias = tuple[str, float, float]

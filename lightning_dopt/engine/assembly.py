@@ -1,0 +1,277 @@
+"""Builds the parts of an engine from its plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from lightning_dopt._earlier.defaults import suits_large_models
+from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.corrections.base import Context
+from lightning_dopt.engine.build import Builder, selected
+from lightning_dopt.engine.checks import ParameterChecks
+from lightning_dopt.engine.distance import sketched_distance
+from lightning_dopt.engine.due import Due
+from lightning_dopt.engine.excess import warn_of_excess
+from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.inner import InnerOptimizers, Shards
+from lightning_dopt.engine.late import check_late
+from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.engine.lost_peers import check_links
+from lightning_dopt.engine.mean import MeanReplica
+from lightning_dopt.engine.placement import Offload, Placement
+from lightning_dopt.engine.rounds import Rounds
+from lightning_dopt.engine.sites import equal_in_site
+from lightning_dopt.engine.state import EngineState
+from lightning_dopt.engine.storage import Storage
+from lightning_dopt.engine.sync_runner import lanes_of, of_parameters
+from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.engine.variates.ranks import LaneVariates
+from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, mostly_16_bits
+from lightning_dopt.outer.roles import Role
+from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.topology.data_weights import with_equal_weights
+
+
+class EngineAssembly(EngineState):
+    """The constructor of :class:`~.engine.Engine`, which has its arguments."""
+
+    builder_class: type[Builder] = Builder
+    checks_class: type[ParameterChecks] = ParameterChecks
+    due_class: type[Due] = Due
+    fitter_class: type[LinkFitter] = LinkFitter
+    half_class: type[GradientHalf] = GradientHalf
+    shares_start = True
+    """Whether the first :meth:`before_step` gives all ranks the weights of rank 0, where the plan would keep them apart."""
+    within_machine = False
+    """Whether the plan only joins the devices of one machine, in a hosted run or at a bucket."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        parameters: Mapping[str, Tensor],
+        world: World,
+        buffers: Mapping[str, Tensor] | Callable[[], Mapping[str, Tensor]] | None = None,
+        lr: Callable[[str], float] | None = None,
+        optimizer_state: Callable[[str, str], Tensor] | None = None,
+        gradient_groups: Sequence[Sequence[str]] | None = None,
+        sync_buffers: bool = True,
+        offload: Offload = False,
+        flat: FlatTensors | None = None,
+        name: str = "",
+        optimizers: Sequence[Optimizer] = (),
+        shards: Shards | None = None,
+        *,
+        pinned: Collection[str] = (),
+        roles: Mapping[str, Role] | None = None,
+    ) -> None:
+        plan = with_equal_weights(plan, world.size)
+        plan.check(world.size)
+        if world.links is not None:
+            check_links(plan, world.size, world.links)
+        if world.leave_out is not None:
+            check_late(plan, world.leave_out.ranks)
+        self.plan = plan
+        self.world = world
+        self.parameters = dict(parameters)
+        self.lr = lr or _no_lr
+        self.step = 0
+        self.began = FORMAT
+        self._begun = False
+        self._given = plan
+        self._defaults = FORMAT
+        self._name = name
+        self._offload = offload
+        self._sync_buffers = sync_buffers
+        self._is_late = False
+        self._is_late_step = -1
+
+        if gradient_groups is None:
+            gradient_groups = [list(self.parameters)]
+        self.groups = [list(group) for group in gradient_groups]
+        selections = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
+        if flat is None:
+            # Each selection becomes a contiguous segment of the buffers, so that a sync sends it without a copy.
+            flat = FlatTensors(self.parameters, [*selections, *self.groups], pinned=pinned)
+        self.flat = flat
+        self.flat.places.optimizers = optimizers
+        self.means = plan.means(world.size)
+        self.mean = MeanReplica(world, self.means)
+
+        if shards is None:
+            shards = Shards(self.parameters, Context.norm)
+        self.inner = InnerOptimizers(optimizers, shards.whole)
+        self._roles = roles
+        state = optimizer_state or _no_state
+        self._context = Context(
+            world.rank, world.size, flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, shards.norm
+        )
+        self.buffers = FlatBuffers(buffers or {})
+        self.placement = Placement(offload, plan, self.parameters)
+        self._assemble(plan)
+
+    def _assemble(self, plan: Plan) -> None:
+        """Build the corrections, runners and checks of a plan."""
+        self.plan = plan
+        world = self.world
+        # Corrections and anchors copy the weights from the flat buffers.
+        self.flat.reclaim()
+        self.corrections = [correction.bind(self._context) for correction in plan.corrections]
+        if any(correction.directs for correction in plan.corrections):
+            self.inner.follow(self.corrections)
+
+        # A late rank keeps its message for the next round, and a rank that loses a peer repeats its round.
+        may_step = world.leave_out is None and not world.continues
+        suits_16_bits = suits_large_models(self.began)
+        self.traits = ReplicaTraits(plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step)
+        fits_link = plan.fit_link and self._may_fit_link
+        builder = self._build_runners(fits_link)
+        self.gradients = builder.gradients
+        self.runners = builder.runners
+        self.between = builder.between
+        self.positions = builder.positions
+        self._device = self.flat.lanes[0].live.device
+        self.half = self.half_class(
+            plan, self.parameters, self.groups, world, self.corrections, self._device, self.gradients, self.between
+        )
+        """The part of a step between backward and the optimizer's update."""
+        if world.rank == 0:
+            gradient_runners = [gradient.runner for gradient in self.gradients[0]]
+            warn_of_excess(gradient_runners + self.runners, world.size)
+
+        first_name = next(iter(self.parameters), "")
+        self.schedule = self.due_class(self.runners, lambda: self.lr(first_name), self._distance)
+        self.checks = self.checks_class(world)
+        self._rounds = Rounds(builder, self.schedule, self.checks, self.buffers)
+
+        self.buffer_runner = None
+        self._buffers_follow: Sync | None = None
+        """The sync with the schedule on which :attr:`buffer_runner` runs."""
+        if self._sync_buffers:
+            self._buffers_follow, self.buffer_runner = builder.averaged_buffers()
+        self._buffers_first = plan.overlaps and world.leave_out is None
+        """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
+
+        self.masks = self.traits.watch_masks(self.parameters, world.size)
+        self.masked = self.masks.names
+        for lane in lanes_of(self.runners):
+            lane.sender = self.traits.sender(lane.sync)
+            lane.equal_in_site = equal_in_site(plan, lane.sync)
+        self._connect_variates()
+        self.fitter = None
+        if fits_link:
+            self.fitter = self.fitter_class(builder, self.masked)
+        self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
+        self.flat.hand_back()
+
+    def _connect_variates(self) -> None:
+        self.variates = None
+        if self.world.size == 1 or self._device.type == "meta":
+            return
+        obstacle = "" if self._may_fit_link else "shards, pipelines, or ranks that may be left out or lost"
+        variates = self.variates = self.traits.control_variates(obstacle)
+        if variates is None:
+            return
+        variates.on_host = self._offload is True
+        for turn, lane in enumerate(lanes_of(of_parameters(self.runners))):
+            # The devices of a single machine have one message, which is the mean.
+            site_size = lane.sync.topology.site_size or 1
+            if variates.watched_in(lane.lane.fields) and site_size < self.world.size:
+                parts = site_size if lane.equal_in_site else 1
+                lane.variates = LaneVariates(variates, lane.lane, self.world, turn, parts)
+
+    def _build_runners(self, fits_link: bool) -> Builder:
+        return self.builder_class(
+            self.plan,
+            self.world,
+            self.flat,
+            self._context,
+            self.corrections,
+            self.groups,
+            self.buffers,
+            self._storage,
+            prefix=f"{self._name}/" if self._name else "",
+            halves=fits_link,
+            half_precision=self._half_precision,
+            with_suitable_codec=self.traits.with_suitable_codec,
+        )
+
+    def _storage(self, slot: str) -> Storage:
+        """Return where and in which dtype the syncs of a slot keep their state."""
+        # Offloaded gradients are sent in another order. So "auto", where each rank chooses alone, applies to parameters only.
+        offload = self._offload is True
+        if slot == "parameters":
+            offload = self.placement.on_host
+        dtype = None
+        if self.plan.state_dtype != "float32":
+            dtype = getattr(torch, self.plan.state_dtype)
+        return Storage(offload, dtype, self.placement.pinned)
+
+    def _settle_placement(self) -> None:
+        """Give the state its final place, now that steps have shown how much memory they need."""
+        lanes = lanes_of(of_parameters(self.runners))
+        if all(flight.is_complete for lane in lanes for flight in lane.flights):
+            self.placement.settle()
+            for lane in lanes:
+                lane.move(self._storage("parameters"))
+
+    @property
+    @override
+    def _half_precision(self) -> bool:
+        is_default = self.within_machine or any(sync.isotropic for sync in self.plan)
+        return is_default and suits_large_models(self.began) and mostly_16_bits(self.parameters.values())
+
+    @property
+    def has_shared_model(self) -> bool:
+        """Whether this is a run of ``slow_link`` in which the anchors may stand in for the mean of the replicas."""
+        syncs = [sync for sync in self.plan if sync.what.slot != "gradients"]
+        if not syncs or self.plan.corrections:
+            return False
+        if not all(sync.isotropic and sync.topology.complete for sync in syncs):
+            return False
+        if any(sync.apply.at_next_send or sync.when.at_end for sync in syncs):
+            return False
+        return self._may_fit_link and suits_large_models(self.began)
+
+    @property
+    def _may_fit_link(self) -> bool:
+        """Whether all ranks of the run take part in every round, so that they can change its settings together."""
+        # An engine with a name has only a part of a replica. The engines of the other parts would choose other settings.
+        if self._name:
+            return False
+        world = self.world
+        may_lose_ranks = world.links is not None or world.leave_out is not None or world.continues
+        return world.size > 1 and not may_lose_ranks
+
+    @override
+    def _replace_plan(self, plan: Plan) -> None:
+        self.close()
+        self._assemble(plan)
+
+    def _distance(self, step: int) -> Comm[tuple[float, float]]:
+        return sketched_distance(self.flat.lanes, self.world, key(self.plan.seed, step))
+
+    def close(self) -> None:
+        """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
+        self.half.close()
+        self.traits.close()
+        if self.variates is not None:
+            self.variates.close()
+        if self.fitter is not None:
+            self.fitter.close()
+        self.inner.close()
+
+
+def _no_lr(name: str) -> float:
+    raise RuntimeError(f"a correction or memory needs the learning rate of {name!r}: give Engine(lr=...)")
+
+
+def _no_state(name: str, key: str) -> Tensor:
+    raise RuntimeError(f"the plan needs the optimizer's {key!r} of {name!r}: give Engine(optimizer_state=...)")

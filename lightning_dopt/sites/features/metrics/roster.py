@@ -1,0 +1,138 @@
+"""The machines that validate in a run: their data, and whether they are alive."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Any, TypeVar
+
+from lightning_dopt.sites.heartbeats import Heartbeats
+from lightning_dopt.sites.joining import RunEntry, WaitReminder
+from lightning_dopt.sites.tasks import Tasks
+from lightning_dopt_command.store.client import now
+from lightning_dopt_command.store.log import to_json
+from lightning_dopt_command.store.stores import BucketStore
+
+T = TypeVar("T")
+
+MACHINES, ALIVE = "metrics/machines", "metrics/alive"
+BEAT_SECONDS, BUCKET_BEAT_SECONDS = 4.0, 30.0
+MISSED_BEATS = 5
+"""A machine counts as gone after so many. A full link delays some."""
+POLL_SECONDS = 0.25
+_OWN_NAME = re.compile(r"[0-9a-z/]+(\.\d+)?")
+
+
+@dataclass(frozen=True)
+class Profile:
+    """A machine's description of itself."""
+
+    name: str
+    data: str
+    """Hash of its validation data; empty if it has none."""
+
+
+class Roster:
+    """Announces this machine, and follows the others.
+
+    Args:
+        entry: This machine's entry into the run.
+    """
+
+    def __init__(self, entry: RunEntry) -> None:
+        self.entry = entry
+        self.client = entry.client
+        self.number = entry.number
+        self.tasks = Tasks()
+        self.profiles: dict[int, Profile] = {}
+        """The profiles of all machines, also of those that have left. One may come later than its machine's heartbeats."""
+        self.others: set[int] = set()
+        """All other machines that have been seen."""
+        self._read: set[str] = set()
+        self._interval = BUCKET_BEAT_SECONDS if isinstance(self.client.store, BucketStore) else BEAT_SECONDS
+        self._heartbeats = Heartbeats(self.client, f"{entry.number}-{entry.token}", ALIVE)
+
+    async def names(self, folder: str) -> list[str]:
+        """List a folder of the store, without files that are still being written."""
+        return list(filter(_OWN_NAME.fullmatch, await self.client.names(folder)))
+
+    async def beat(self) -> None:
+        """Show that this machine is alive. Never returns."""
+        await self._heartbeats.beat(step=lambda: 0, interval=lambda: self._interval, wanted=lambda: True)
+
+    async def announce(self, profile: Profile) -> None:
+        """Replace the profile of this machine's earlier starts."""
+        self.profiles[self.number] = profile
+        folder = f"{MACHINES}/{self.number}"
+        await self.client.delete([f"{folder}/{name}" for name in await self.names(folder)])
+        await self.client.write(f"{folder}/{self.entry.token}", to_json(asdict(profile)))
+
+    async def look(self) -> None:
+        """Update :attr:`profiles` and :attr:`living`."""
+        await self._heartbeats.look()
+        for name in await self.names(MACHINES):
+            number = int(name.partition("/")[0])
+            if name in self._read or number == self.number:
+                continue
+            content = await self.client.read(f"{MACHINES}/{name}")
+            if content is not None:
+                given = json.loads(content)  # other releases have further fields
+                self.profiles[number] = Profile(given["name"], given["data"])
+                self.others.add(number)
+                self._read.add(name)
+        self.others |= self.living
+
+    @property
+    def living(self) -> set[int]:
+        """The other machines that still take part."""
+        return self._heartbeats.living(MISSED_BEATS * self._interval)
+
+    def name_of(self, number: int) -> str:
+        """Return a machine's name, or its number if that is not known yet."""
+        if number in self.profiles:
+            return self.profiles[number].name
+        return str(number)
+
+    async def wait_for(self, what: str, missing: Callable[[], Awaitable[set[int]]], seconds: float) -> float:
+        """Wait until no living machine is ``missing``, for at most so many seconds. Return the time spent in pauses."""
+        reminder = WaitReminder(self.client.warn)
+        paused = 0.0
+        while True:
+            # A machine writes before it leaves, so this order misses none of its objects.
+            await self.look()
+            living = self.living
+            awaited = living & await missing()
+            if not awaited or paused >= seconds:
+                return paused
+            reminder.remind(f"{what} of machine {self.name_of(min(awaited))}")
+            began = now()
+            await self.client.store.changed(min(0.02 + paused / 4, 1.0, seconds - paused + 0.001))
+            paused += now() - began
+
+    async def attempt(self, work: Coroutine[Any, Any, T], seconds: float, silence: float = 0.0) -> T | None:
+        """Return the result of work at the store, or ``None`` if it takes too long. It then continues in the background.
+
+        Args:
+            work: The work.
+            seconds: The longest wait.
+            silence: The seconds for which the store may be unreachable.
+        """
+        task = self.tasks.spawn(work)
+        deadline = now() + seconds
+        while not task.done():
+            is_unreachable = self.client.is_cut_off and self.client.silence() >= silence
+            if is_unreachable or now() >= deadline:
+                return None
+            await asyncio.wait([task], timeout=POLL_SECONDS)
+        self.tasks.raise_errors()
+        return task.result()
+
+    async def leave(self, seconds: float) -> None:
+        """End the work in the background, and tell the others not to wait, if the store answers within so many seconds."""
+        self.tasks.cancel()
+        with suppress(OSError):  # it must not hide the error that has ended the fit
+            await self.attempt(self._heartbeats.withdraw(), seconds)

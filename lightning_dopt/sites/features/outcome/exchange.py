@@ -1,0 +1,130 @@
+"""Share the observations of the self-check through the store. No step and no round waits for that."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+
+from lightning_dopt.sites.features.outcome.observations import Observations, Report
+from lightning_dopt.sites.features.outcome.verdict import Judge, Verdict
+from lightning_dopt.sites.joining import RunEntry
+from lightning_dopt_command.store.client import Client, now
+from lightning_dopt_command.store.log import CHECKS
+from lightning_dopt_command.store.stores import BucketStore
+
+SECONDS, BUCKET_SECONDS, LONGEST_PAUSE = 1.0, 30.0, 300.0
+"""Seconds between two exchanges at first. The pause grows with the length of the run, and with its machines."""
+LAST_WAIT = 15.0
+"""Seconds for which a machine that has finished waits for the last reports of the others."""
+_KEY = re.compile(r"(\d+)/[0-9a-f]{8}-\d+")
+
+
+class CheckExchange:
+    """Writes this machine's report, reads the others', and warns of each kind of finding once.
+
+    Args:
+        entry: This machine's entry into the run.
+    """
+
+    _exchanging: asyncio.Future[None] | None = None
+
+    def __init__(self, entry: RunEntry) -> None:
+        self.own = Observations(Report(entry.options.name))
+        """The thread that trains replaces it as a whole."""
+        self.found: dict[str, str] = {}
+        """The warnings of other code on this machine, by their kind."""
+        self._entry = entry
+        self._judge = Judge(entry.number)
+        # With a client of its own, a failing request neither warns nor counts as silence of the store.
+        self._client = Client(entry.client.store, timeout=0.0, warn=lambda line: None)
+        self._client.envelope = entry.client.envelope
+        self._client.traffic = entry.client.traffic
+        self._others: dict[int, Report] = {}
+        self._known: set[str] = set()
+        self._written: Report | None = None
+        self._numbers = count()
+        self._warned: set[str] = set()
+
+    @property
+    def verdict(self) -> Verdict:
+        """The figures so far."""
+        return self._judge.verdict
+
+    async def start(self) -> None:
+        """Begin to exchange in the background."""
+        self._exchanging = asyncio.ensure_future(self._keep_exchanging())
+
+    async def _keep_exchanging(self) -> None:
+        began = now()
+        least = BUCKET_SECONDS if isinstance(self._client.store, BucketStore) else SECONDS
+        while True:
+            pause = max(least, (now() - began) / 10) * max(1.0, len(self._others) / 2)
+            await asyncio.sleep(min(pause, LONGEST_PAUSE))
+            await self._exchange()
+
+    async def finish(self, awaited: Collection[int]) -> None:
+        """Exchange the last reports with the machines that have these numbers, and print the closing line."""
+        await self.close()
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._exchange_last(awaited), LAST_WAIT)
+        self._update()
+        if self._others or awaited:
+            self._entry.client.say(self.verdict.in_words())
+
+    async def _exchange_last(self, awaited: Collection[int]) -> None:
+        record = self.own.report.record
+        began = now()
+        while not self._entry.client.is_cut_off:
+            has_exchanged = await self._exchange()
+            ended = {number for number, report in self._others.items() if report.record == record}
+            if has_exchanged and ended.issuperset(awaited):
+                return
+            await asyncio.sleep(0.02 + (now() - began) / 4)
+
+    async def _exchange(self) -> bool:
+        """Return whether the store has answered. Reading comes first, so that the report has what follows from the others'."""
+        try:
+            names = list(filter(_KEY.fullmatch, await self._client.names(CHECKS)))
+            await self._read(names)
+            self._update()
+            await self._write(names)
+        except OSError:  # the next exchange tries again
+            self._update()
+            return False
+        return True
+
+    async def _read(self, names: list[str]) -> None:
+        for name in sorted(names):
+            number = int(name.partition("/")[0])
+            if name in self._known or number == self._entry.number:
+                continue
+            report = Report.parse(await self._client.read(f"{CHECKS}/{name}") or b"")
+            if report is not None:
+                self._others[number] = report
+        self._known = set(names)
+
+    def _update(self) -> None:
+        own = replace(self.own, report=replace(self.own.report, findings=self.found.copy()))
+        self._judge.judge(own, self._others)
+        for kind, line in self.verdict.findings.items():
+            if kind not in self._warned:
+                self._warned.add(kind)
+                self._entry.client.warn(line)
+
+    async def _write(self, names: list[str]) -> None:
+        report = replace(self.own.report, findings=dict(self.verdict.findings))
+        if report == self._written:
+            return
+        folder = f"{self._entry.number}/"
+        await self._client.write(f"{CHECKS}/{folder}{self._entry.token}-{next(self._numbers):010}", report.encode())
+        self._written = report
+        await self._client.delete([f"{CHECKS}/{name}" for name in names if name.startswith(folder)])
+
+    async def close(self) -> None:
+        """End the exchanges."""
+        if self._exchanging is not None:
+            self._exchanging.cancel()

@@ -1,0 +1,198 @@
+"""Judge a run from the observations of its machines. No communication."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import mean
+
+from lightning_dopt.sites.features.outcome.observations import EpochRead, Observations, Report
+
+LEAST_COVERAGE = 0.85
+"""Machines that draw their samples independently reach 0.75 at most. Shares that follow their speeds miss a few percent."""
+LEAST_OF_NEW_DATA = 0.7
+"""The same for a single epoch with data that do not come again."""
+MANY_EPOCHS = 10
+LEAK, FEWEST_LEAKED = 0.05, 3
+"""The share and the number of another machine's validation samples from which training on them is reported."""
+LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
+_SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
+_NAMED = 3
+
+
+@dataclass
+class Verdict:
+    """The figures of the self-check. ``None`` means that something could not be compared."""
+
+    coverage: float | None = None
+    """The mean share of this machine's data that an epoch has read, on all machines together."""
+    same_batches: int | None = None
+    """The number of machines that train on this one's batches."""
+    leaked: float | None = None
+    """The largest share of another machine's validation samples that this one trains on."""
+    learning_rate: float | None = None
+    """See :attr:`Observations.learning_rate`."""
+    unequal: int | None = None
+    """The number of entries of the last ``state_dict`` that differ on another machine."""
+    findings: dict[str, str] = field(default_factory=dict)
+    """Warnings, by their kind."""
+
+    def in_words(self) -> str:
+        """Return the closing line of a run."""
+        parts = []
+        if self.coverage is not None:
+            parts.append(f"an epoch covered {self.coverage:.0%} of the data")
+        if self.same_batches is not None:
+            parts.append("machines repeated each other's batches" if self.same_batches else "the batches differed")
+        if self.leaked is not None:
+            parts.append(f"{self.leaked:.0%} of the others' validation data were trained on")
+        if self.learning_rate is not None:
+            parts.append(f"the learning rate ended at {self.learning_rate:.0%} of its peak")
+        if self.unequal is None:
+            parts.append("no other machine has reported its last weights")
+        elif self.unequal:
+            parts.append(f"the state_dict differs in {self.unequal} entries")
+        else:
+            parts.append("the state_dict is equal")
+        result = f"self-check warned of {', '.join(sorted(self.findings))}" if self.findings else "self-check passed"
+        return f"{result}: {', '.join(parts)}"
+
+
+class Judge:
+    """Keeps the verdict of one machine up to date.
+
+    Args:
+        number: The number of the machine.
+    """
+
+    def __init__(self, number: int) -> None:
+        self.verdict = Verdict()
+        self._number = number
+        self._overlapping: set[int] = set()
+        """The epochs that have missed samples because machines have read the same ones."""
+        self._coverage: dict[int, float] = {}
+        """By epoch. Reports have only their last epochs."""
+
+    def judge(self, own: Observations, others: Mapping[int, Report]) -> None:
+        """Take the newest observations of this machine, and the reports of the others by their numbers."""
+        self.verdict.learning_rate = own.learning_rate
+        self._judge_epochs(own, others)
+        self._judge_batches(own.report, others)
+        for other in others.values():
+            self._judge_validation(own, other)
+        self._judge_state(own.report, others)
+        for report in (own.report, *others.values()):
+            for kind, line in report.findings.items():
+                self._find(kind, line)
+
+    def _find(self, kind: str, line: str) -> None:
+        self.verdict.findings.setdefault(kind, line)
+
+    def _judge_epochs(self, own: Observations, others: Mapping[int, Report]) -> None:
+        for epoch, part in own.epochs.items():
+            numbers = part.readers - {self._number}
+            parts = [others[number].read[epoch] for number in numbers & others.keys() if epoch in others[number].read]
+            # A machine that has come, gone or restarted within the epoch cannot tell what it has read.
+            if epoch not in self._coverage and len(parts) == len(numbers):
+                self._judge_epoch(epoch, part, parts, own.report.name)
+        if not self._coverage:
+            return
+        coverage = self.verdict.coverage = mean(self._coverage.values())
+        # Epochs are short while speeds are being measured or change, and later ones make up for that.
+        is_sure = len(self._coverage) >= MANY_EPOCHS or (own.report.record and len(self._coverage) == len(own.epochs))
+        if coverage < LEAST_COVERAGE and is_sure:
+            self._find(
+                "coverage",
+                f"an epoch reads only {coverage:.0%} of the training data of machine {own.report.name} on average; {LOCKSTEP}",
+            )
+
+    def _judge_epoch(self, epoch: int, own: EpochRead, others: Sequence[frozenset[int]], name: str) -> None:
+        parts = [own.chosen & part for part in (own.read, *others)]
+        distinct = len(own.chosen & own.read.union(*others))
+        coverage = self._coverage[epoch] = distinct / len(own.chosen)
+        if coverage >= LEAST_COVERAGE:
+            return
+        line = f"epoch {epoch} has read only {coverage:.0%} of the training data of machine {name}"
+        if sum(map(len, parts)) - distinct > (1 - LEAST_COVERAGE) * len(own.chosen):
+            self._overlapping.add(epoch)
+        if {epoch - 1, epoch} <= self._overlapping:
+            self._find(
+                "coverage", f"{line}, and other samples twice: the machines' samplers do not draw alike; {LOCKSTEP}"
+            )
+        elif own.is_only_chance and coverage < LEAST_OF_NEW_DATA:
+            self._find("coverage", f"{line}, which the next epoch replaces; {LOCKSTEP}")
+
+    def _judge_batches(self, own: Report, others: Mapping[int, Report]) -> None:
+        compared = [other for other in others.values() if other.first_samples]
+        if "batches" in own.findings:
+            self.verdict.same_batches = 1
+        if not own.first_samples or not compared:
+            return
+        names = sorted(other.name for other in compared if other.first_samples == own.first_samples)
+        self.verdict.same_batches = len(names)
+        if names:
+            self._find(
+                "batches",
+                f"machines {own.name} and {names[0]} train on the same batches, so one of them adds nothing; give each its own "
+                f"part of the data, as by trainer.strategy.site_number; or {LOCKSTEP}",
+            )
+
+    def _judge_validation(self, own: Observations, other: Report) -> None:
+        mine = own.report
+        if not other.validation or not own.trained:
+            return
+        self.verdict.leaked = self.verdict.leaked or 0.0
+        foreign = other.validation - mine.validation
+        if not foreign or other.validation_name == mine.validation_name:
+            return
+        # Data with few possible values repeat by themselves.
+        usual = len(mine.validation & own.trained) / max(len(mine.validation), 1)
+        leaked = foreign & own.trained
+        if len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual:
+            share = len(leaked) / len(other.validation)
+            self.verdict.leaked = max(self.verdict.leaked, share)
+            self._find(
+                "validation",
+                f"machine {mine.name} trains on {share:.0%} of the validation samples of machine {other.name}, so the metrics "
+                f"look too good; {_SAME_SPLIT}",
+            )
+        elif not usual and not leaked and _are_two_splits(mine, other):  # augmented samples are not recognized
+            self._find(
+                "validation",
+                f"machines {mine.name} and {other.name} have only some of their validation samples in common, as after two "
+                f"random splits of one data set, so each may train on the other's; {_SAME_SPLIT}",
+            )
+
+    def _judge_state(self, own: Report, others: Mapping[int, Report]) -> None:
+        compared = [other for other in others.values() if own.record and other.record == own.record]
+        if not compared:
+            return
+        differing = {
+            name: other.name
+            for other in compared
+            for name, value in own.state.items()
+            if _differs(value, other.state.get(name, value))
+        }
+        self.verdict.unequal = len(differing)
+        if differing:
+            names = ", ".join(list(differing)[:_NAMED])
+            if len(differing) > _NAMED:
+                names += f" and {len(differing) - _NAMED} more"
+            self._find(
+                "state",
+                f"machines {own.name} and {min(differing.values())} end with different values of {names}: the script has "
+                f"computed them on each machine separately; {LOCKSTEP}",
+            )
+
+
+def _are_two_splits(one: Report, other: Report) -> bool:
+    """Return whether validation sets of one size have some samples in common, but not most."""
+    if not one.validation or one.validation_size != other.validation_size:
+        return False
+    common = len(one.validation & other.validation)
+    return 2 <= common < 0.75 * len(one.validation)
+
+
+def _differs(own: str, other: str) -> bool:
+    """Machines may hold a tensor in different precisions, and their hashes then say nothing."""
+    return own != other and own.partition(":")[0] == other.partition(":")[0]

@@ -1,0 +1,241 @@
+"""Observe what a machine of a hosted run trains on and ends with, for :mod:`lightning_dopt.sites.features.outcome`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_dopt._utils.tensors import tensors
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.sites.features.outcome.exchange import CheckExchange
+from lightning_dopt.sites.features.outcome.observations import EpochRead
+from lightning_dopt.strategies.machine.batches import length_of
+from lightning_dopt.strategies.machine.datasets import keyed_hash
+from lightning_dopt.strategies.machine.features.base import Feature
+from lightning_dopt.strategies.machine.loaders import TrainingData
+from lightning_dopt.strategies.machine.tensors import is_plain, whole
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.machine.rounds import SiteRounds
+
+VALUES = 256
+"""The most values of a sample that enter its hash."""
+FIRST_SAMPLES = 16
+TRAINED, VALIDATED, CHOSEN = 16_384, 256, 128
+"""How many of the lowest hashes stand for the training samples, for the validation samples, and for an epoch."""
+OBSERVED_PASSES = 2.0
+"""Passes over its data after which a machine has seen nearly all samples, and hashes no more."""
+KEPT_EPOCHS = 256
+
+
+class LowestHashes:
+    """A sample of a set, which all machines choose alike."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._parts: list[Tensor] = []
+        self._length = 0
+
+    def add(self, hashes: Tensor) -> None:
+        """Add some members."""
+        self._parts.append(hashes)
+        self._length += len(hashes)
+        if self._length > 2 * self._count:
+            self._parts = [self.take()]
+            self._length = len(self._parts[0])
+
+    def take(self) -> Tensor:
+        """Return the lowest of the members that were added since the last call."""
+        parts, self._parts = self._parts, []
+        self._length = 0
+        return _lowest(parts, self._count)
+
+
+def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
+    distinct: Tensor = torch.unique(torch.cat([torch.zeros(0, dtype=torch.int64, device="cpu"), *parts]))
+    return distinct[:count].clone()
+
+
+def find(rounds: SiteRounds, kind: str, line: str) -> None:
+    """Warn of something that makes the run's result doubtful, on all machines if the run checks itself. In any thread."""
+    check = rounds.feature(SelfCheck)
+    if check is None:
+        rank_zero_warn(line)
+    elif check.exchange is not None:
+        check.exchange.found.setdefault(kind, line)
+
+
+class SelfCheck(Feature):
+    """The observer on one rank. No method waits for a device or for the store, except :meth:`after_last_hooks`."""
+
+    exchange: CheckExchange | None = None
+    """On rank 0 only."""
+
+    def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
+        super().__init__(rounds, saved)
+        self.hashes_samples = True
+        """Whether the other machines may learn hashes of this one's samples."""
+        self._leader = rounds.leader
+        self._key = key = rounds.key
+        generator = torch.Generator().manual_seed(int(keyed_hash(key, "samples"), 16))
+        self._factors = torch.randint(2**62, (VALUES,), generator=generator, device="cpu") * 2 + 1
+        self._trained = LowestHashes(TRAINED)
+        self._validated = LowestHashes(VALIDATED)
+        self._first: list[int] | None = []
+        self._has_validated = False
+        self._highest_rate = self._last_rate = 0.0
+        if rounds.leader.leads:
+            self.exchange = CheckExchange(rounds.entry)
+
+    @override
+    def joined(self) -> None:
+        if self.exchange is not None:
+            self._leader.run_alone(self.exchange.start())
+
+    def _observe(self, **values: Any) -> None:
+        assert self.exchange is not None
+        self.exchange.own = replace(self.exchange.own, **values)
+
+    def _report(self, **values: Any) -> None:
+        assert self.exchange is not None
+        self._observe(report=replace(self.exchange.own.report, **values))
+
+    # ------------------------------------------------------------------ samples
+
+    def _hashes_of(self, batch: Any) -> Tensor | None:
+        """Return a hash of the largest tensors of each sample, such as its image; ``None`` unless they are in CPU memory."""
+        count = length_of(batch)
+        parts = [part for part in tensors(batch) if is_plain(part) and part.is_cpu and part.shape[:1] == (count,)]
+        if not parts or not self.hashes_samples:
+            return None
+        largest = max(part.numel() for part in parts)
+        total = torch.zeros(count, dtype=torch.int64, device="cpu")
+        for part in parts:
+            if part.numel() < largest or part.is_complex():
+                continue
+            rows = part.detach().reshape(count, -1)[:, :: math.ceil(largest / count / VALUES)]
+            if rows.is_floating_point():
+                rows = rows.float().contiguous().view(torch.int32)
+            total = total * 3 + (rows.long() * self._factors[: rows.size(1)]).sum(1)
+        # The high bits of a product with a random odd factor are the well mixed ones.
+        return (total >> 24) & (2**40 - 1)
+
+    def add_training_batch(self, batch: Any, passes: float, epoch: int) -> None:
+        """Note a batch after so many passes of this start. ``epoch`` is 0 unless machines divide the epochs."""
+        hashes = self._hashes_of(batch) if passes < OBSERVED_PASSES else None
+        if hashes is None:
+            return
+        self._trained.add(hashes)
+        if self._first is None or self.exchange is None:
+            return
+        self._first += hashes[:FIRST_SAMPLES].tolist()
+        if len(self._first) >= FIRST_SAMPLES:
+            first, self._first = self._first[:FIRST_SAMPLES], None
+            # A few values may repeat by chance, and a loader may give placeholders.
+            if len(set(first)) > 1:
+                self._report(first_samples=keyed_hash(self._key, (first, epoch)))
+
+    def add_validation_batch(self, batch: Any) -> None:
+        """Note a batch, if it is of the first validation."""
+        if not self._has_validated and (hashes := self._hashes_of(batch)) is not None:
+            self._validated.add(hashes)
+
+    def after_validation(self, name: str, size: int) -> None:
+        """Note the end of a validation on so many samples, with the name of its data. Collective."""
+        if not self._has_validated:
+            self._has_validated = True
+            validated = _lowest(self._leader.gather(self._validated.take()), VALIDATED)
+            if self.exchange is not None:
+                self._report(validation=frozenset(validated.tolist()), validation_name=name, validation_size=size)
+        self.collect_samples()
+
+    def collect_samples(self) -> None:
+        """Let the verdict follow the samples that all ranks have trained on. Collective."""
+        new = _lowest(self._leader.gather(self._trained.take()), TRAINED)
+        if self.exchange is not None and len(new):
+            trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
+            self._observe(trained=frozenset(trained))
+
+    # ------------------------------------------------------------------ epochs
+
+    def after_epoch(self, epoch: int, data: TrainingData, batches: int, readers: Collection[int], is_new: bool) -> None:
+        """Note that this machine has read so many batches of a loader in an epoch, from its start to its end. Collective.
+
+        Args:
+            epoch: The epoch.
+            data: The loader.
+            batches: This rank's batches.
+            readers: The numbers of the machines that have divided the epoch.
+            is_new: Whether the next epoch may have other data.
+        """
+        if data.order is None or not self.hashes_samples:
+            return
+        planned = _lowest([_scattered(data.order.samples_of_pass())], CHOSEN)
+        # A further pass follows a whole one.
+        count = None if data.order.passes_before else batches * data.keys_per_batch
+        read = _lowest([_scattered(data.order.samples_of_pass(count))], CHOSEN)
+        chosen = frozenset(_lowest(self._leader.gather(planned), CHOSEN).tolist())
+        of_ranks = chosen.intersection(_lowest(self._leader.gather(read), CHOSEN).tolist())
+        if self.exchange is None or not chosen:
+            return
+        epochs = {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers), is_new)}
+        epochs = dict(list(epochs.items())[-KEPT_EPOCHS:])
+        self._observe(epochs=epochs)
+        self._report(read={number: part.read for number, part in epochs.items()})
+
+    # ------------------------------------------------------------------ the learning rate and the end
+
+    @override
+    def before_step(self) -> None:
+        """Note the learning rate. One that is a tensor would have to be read from its device."""
+        rates = [group.get("lr") for optimizer in self.rounds.loop.optimizers[:1] for group in optimizer.param_groups]
+        self._last_rate = max((rate for rate in rates if isinstance(rate, float | int)), default=0.0)
+        self._highest_rate = max(self._highest_rate, self._last_rate)
+
+    @override
+    def after_last_hooks(self, all_have_written: bool) -> None:
+        """Compare the module with those of the other machines, and print the closing line. Collective."""
+        self.collect_samples()
+        module = self.rounds.loop.module
+        state = {name: _described(value, self._key) for name, value in module.state_dict(keep_vars=True).items()}
+
+        async def compare() -> None:
+            assert self.exchange is not None
+            head = self.rounds.site.head
+            awaited = set()
+            if self._highest_rate:
+                self._observe(learning_rate=self._last_rate / self._highest_rate)
+            # A machine that leaves early has said that its model is not the run's last.
+            if head.last:
+                self._report(record=head.digest, state={name: text for name, text in state.items() if text})
+                awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
+            await self.exchange.finish(awaited)
+
+        self.rounds.run(compare)
+
+    @override
+    def close(self, was_interrupted: bool) -> None:
+        if self.exchange is not None:
+            self._leader.run_alone(self.exchange.close())
+
+
+def _scattered(keys: Tensor) -> Tensor:
+    """Map keys to numbers of which the lowest are spread over the data set."""
+    return keys * 2_654_435_761 % 2**32
+
+
+def _described(value: Any, key: str) -> str:
+    """Return the type and a hash of an entry of a state dict; nothing for an object without a text that machines share."""
+    if isinstance(value, Tensor) and (is_plain(value) or not value.numel()):
+        content = digests([whole(value)]) if value.numel() else None
+        return f"{str(value.dtype).removeprefix('torch.')}:{keyed_hash(key, (tuple(value.shape), content))}"
+    if isinstance(value, int | float | str):
+        return f"plain:{keyed_hash(key, value)}"
+    return ""

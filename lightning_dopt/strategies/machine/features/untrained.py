@@ -1,0 +1,167 @@
+"""The tensors of a module and its callbacks that no round averages, and which of them have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.sites.options import OWNER
+from lightning_dopt.strategies.machine.assigned import AssignedBuffers
+from lightning_dopt.strategies.machine.averages import original_name
+from lightning_dopt.strategies.machine.frozen import FrozenWeights, hash_of
+from lightning_dopt.strategies.machine.leader import Leader
+from lightning_dopt.strategies.machine.tensors import is_plain, is_sharded, local, shape_of, whole
+
+
+class ModuleUntrained:
+    """The :class:`~lightning_dopt.sites.features.untrained.UntrainedTensors` of a module. Creating it is collective.
+
+    Args:
+        leader: Reads and writes the tensors on all ranks.
+        frozen: The hashes of the frozen weights.
+        assigned: The buffers that the rounds leave out.
+        saved: The site's state in the checkpoint, if training is resumed.
+    """
+
+    def __init__(
+        self, leader: Leader, frozen: FrozenWeights, assigned: AssignedBuffers, saved: Mapping[str, Any]
+    ) -> None:
+        self._leader = leader
+        self._assigned = assigned
+        self._tensors = tensors = leader.tensors
+        present = tensors.with_averages()
+        trained = set(tensors.names)
+        self._names = [name for name, tensor in present.items() if name not in trained and is_plain(tensor)]
+        self._at_start = {name: present[name] for name in self._names}
+        self.nbytes = assigned.nbytes + sum(local(present[name]).nbytes for name in self._names)
+
+        self.has_averages = any(map(original_name, self._names))
+
+        self.hashes = dict(frozen.loaded)
+        buffers = [name for name in self._names if name not in frozen.names and original_name(name) is None]
+        for name in buffers:
+            self.hashes[name] = hash_of(whole(present[name]))
+        self.optional: Collection[str] = set(buffers) - set(tensors.module.state_dict(keep_vars=True))
+
+        self._run = saved.get("run")
+        self._restored = set(self._names).difference(frozen.names, self.optional).union(saved.get("moved", ()))
+        self._restored.update(assigned.names)
+        self._changed: set[str] = set()
+        self._checksums: dict[str, int] = {}
+        """The checksums of the tensors that still have their first values."""
+        self._taken: Mapping[str, Tensor] = {}
+        self._final: dict[str, int] = {}
+
+    def peek(self, name: str) -> Tensor | None:
+        """Return a tensor in any thread, unless it is sharded."""
+        tensor = self._at_start.get(name)
+        if tensor is None or is_sharded(tensor):
+            return None
+        return local(tensor)
+
+    def restored(self, run: str) -> Collection[str]:
+        """Return the names of the tensors that the checkpoint has brought, if it is of this run."""
+        if run != self._run:
+            return ()
+        return self._restored
+
+    async def take(self, values: Mapping[str, Tensor]) -> None:
+        """Overwrite the tensors that the module or its callbacks have with the same shape."""
+        if not values:
+            return
+        present = await self._leader.call(self._tensors.with_averages)
+        fitting = {}
+        for name, value in values.items():
+            own = present.get(name)
+            # A cache that a validation has created cannot be written.
+            if own is not None and shape_of(own) == value.shape and not own.is_inference():
+                fitting[name] = value
+            elif own is not None and name not in self.optional:
+                raise RefusalError(
+                    f"{OWNER}: {name!r} has the shape {list(value.shape)} in the run and {list(own.shape)} here; use the same "
+                    "model on all machines, and do not resize its buffers"
+                )
+        self._assigned.add(fitting)
+        await self._leader.write(fitting)
+
+    async def begin(self, changed: Collection[str], taken: Mapping[str, Tensor]) -> None:
+        """Look for changes from now on."""
+        self._changed = set(changed)
+        self._taken = taken
+        unchanged = [name for name in self._names if name not in changed]
+        self._checksums = await self._leader.call(lambda: self._checksums_of(unchanged))
+
+    async def take_again(self, hooks_have_run: bool) -> None:
+        """Before the first batch, undo what the hooks of missed epochs have done: the run's tensors include that already."""
+        taken, self._taken = self._taken, {}
+        if hooks_have_run:
+            await self.take(taken)
+
+    async def changed(self, without: Collection[str]) -> Mapping[str, Tensor]:
+        """Return the tensors that have changed since the run began."""
+        names = await self._leader.call(lambda: self._find_changed(without))
+        return await self._leader.read(names)
+
+    def _find_changed(self, without: Collection[str]) -> list[str]:
+        for name, checksum in self._checksums_of(self._checksums).items():
+            if checksum != self._checksums[name]:
+                self._changed.add(name)
+                del self._checksums[name]
+        present = self._tensors.with_averages()
+        names = [name for name in self._names if name in self._changed and name in present and name not in without]
+        # The average of a constant changes only by rounding.
+        names = [name for name in names if original_name(name) not in self._checksums]
+        return names + self._assigned.names
+
+    def _checksums_of(self, names: Iterable[str]) -> dict[str, int]:
+        present = self._tensors.with_averages()
+        names = [name for name in names if name in present]
+        return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
+
+    # ------------------------------------------------------------------ averages of callbacks
+
+    async def constant_averages(self) -> list[str]:
+        """Return the names of the averages of tensors that have never changed."""
+        return [name for name in self._names if original_name(name) in self._checksums]
+
+    @torch.no_grad()
+    def reset_averages(self, names: Iterable[str]) -> None:
+        """Give averages the values of the module's tensors, on this rank."""
+        present = self._tensors.with_averages()
+        for name in names:
+            original = present.get(original_name(name) or "")
+            if original is not None and original.shape == present[name].shape:
+                local(present[name]).copy_(local(original))
+
+    # ------------------------------------------------------------------ after the last round
+
+    def mark_last_round(self) -> None:
+        """Remember the averaged tensors, on rank 0. The hooks of the last batch and epoch may still change them."""
+        self._final = self._checksums_of(self._tensors.names)
+
+    def mark_final(self) -> None:
+        """Remember the run's last model, on rank 0."""
+        changed = [name for name in self._names if name in self._changed and original_name(name) is None]
+        now = self._checksums_of(name for name in [*self._tensors.names, *changed] if name not in self.optional)
+        self._final = now | self._final
+
+    def written_since_final(self) -> list[str]:
+        """Return the names of the model's tensors if hooks have given it other values, and not another form."""
+        now = self._checksums_of(self._final)
+        if now == self._final or now.keys() != self._final.keys() or self._tensors.resized() is not None:
+            return []
+        # An adapter that was merged into its base would need that whole base.
+        constant = {name: checksum for name, checksum in self._checksums.items() if name not in now}
+        for name, checksum in self._checksums_of(constant).items():
+            if checksum != constant[name] and original_name(name) is None and name not in self.optional:
+                return []
+        # A forward pass in a hook moves only running statistics, which are far smaller than the model.
+        buffers = self._tensors.buffers
+        if all(now[name] == self._final[name] for name in now if name not in buffers):
+            return list(buffers)
+        return list(now)

@@ -1,0 +1,166 @@
+"""Keep the whole model alike on all machines: its untrained tensors, and the weights that are frozen or unfrozen later."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import override
+
+from lightning_dopt.sites import added, states
+from lightning_dopt.sites.features.untrained import Untrained
+from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
+from lightning_dopt.strategies.machine.features.base import Feature
+from lightning_dopt.strategies.machine.features.unfrozen import UnfrozenWeights
+from lightning_dopt.strategies.machine.features.untrained import ModuleUntrained
+from lightning_dopt.strategies.machine.tensors import SiteTensors
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.machine.rounds import SiteRounds
+
+
+def site_tensors(loop: Loop, saved: Mapping[str, Any]) -> SiteTensors:
+    """Return the tensors of a loop. After a resume, weights are frozen and unfrozen as training had left them."""
+    # A checkpoint has no `requires_grad`, and the hook that has changed it does not run again.
+    flags = saved.get("toggled", {})
+    parameters = dict(loop.module.named_parameters())
+    for name in flags.keys() & parameters.keys():
+        parameters[name].requires_grad_(flags[name])
+    first_trained = None
+    if flags:
+        first_trained = {name for name, p in parameters.items() if p.requires_grad != (name in flags)}
+    callbacks = loop.trainer.callbacks if isinstance(loop, TrainerLoop) else []  # type: ignore[attr-defined]
+    return SiteTensors(loop.module, list(callbacks), first_trained)
+
+
+class WholeModel(Feature):
+    """Follows all tensors but the weights that are always trained."""
+
+    at_site: Untrained
+
+    def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
+        super().__init__(rounds, saved)
+        self._leader = rounds.leader
+        self._tensors = rounds.tensors
+        self._run = rounds.run
+        self._has_hooks = isinstance(rounds.loop, TrainerLoop)
+        self.untrained = ModuleUntrained(rounds.leader, rounds.frozen, rounds.assigned, saved)
+        self.unfrozen = UnfrozenWeights(self._tensors)
+        self.at_site = Untrained(self.untrained)
+        self._has_begun = self._has_stepped = self._has_ended = False
+
+    @override
+    def joined(self) -> None:
+        """Begin to watch the weights. Callbacks have copied the module before it had the run's values."""
+        if self._leader.leads:
+            site = self.rounds.site
+            # Sites at a bucket may give the last model weights of their own.
+            wants_one_result = site.options.folder is not None or self.untrained.has_averages
+            site.shares_late_writes = wants_one_result and self._has_hooks
+        self.follow_optimizers()
+        self._reset_constant_averages()
+
+    @override
+    def follow_optimizers(self) -> None:
+        self.unfrozen.watch(self.rounds.loop.optimizers)
+
+    def _reset_constant_averages(self) -> None:
+        self.untrained.reset_averages(self._run(self.untrained.constant_averages))
+
+    @override
+    def before_step(self) -> None:
+        """Look for unfrozen weights."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._run(lambda: self.untrained.take_again(hooks_have_run=self._has_hooks))
+        self.unfrozen.look()
+
+    @override
+    def after_step(self) -> None:
+        """Keep a layer that initializes itself from its first batch from replacing what the run has learned."""
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        rounds = self.rounds
+        rounds.assigned.look()
+        (written,) = self._leader.total(rounds.writes.found())
+        rounds.rewrite(lambda: self._after_first_step(bool(written)))
+
+    async def _after_first_step(self, written: bool) -> None:
+        site = self.rounds.site
+        if not site.is_newcomer:
+            if written:
+                site.overwritten()
+                site.rounds.wrote_as_newcomer = not site.created
+            return
+        if written:
+            site.client.warn("its first step has overwritten weights; it continues from the run's model instead")
+        # Some loops cannot tell such a write from the optimizer's update.
+        if written or not self.rounds.sees_updates:
+            await site.weights.write(site.anchors())
+
+    @override
+    def before_sync(self) -> None:
+        """Tell the protocol which weights are frozen, and which have been unfrozen."""
+        self.unfrozen.look()
+        if self._leader.leads:
+            freezing = self.rounds.site.rounds.freezing
+            freezing.unfreeze(self.unfrozen.take())
+            freezing.frozen = self._tensors.frozen()
+
+    @override
+    def for_ranks(self) -> list[str]:
+        """Return the names of the weights that have got anchors after the start of the run."""
+        site = self.rounds.site
+        return added.names_in(site.layout, site.mode.anchors)
+
+    @override
+    def follow(self, data: list[str]) -> None:
+        self.rounds.follow_added(data)
+
+    @override
+    def after_last_round(self) -> None:
+        """Look for changes of the last model from now on."""
+        if self._leader.leads:
+            self.untrained.mark_last_round()
+
+    @override
+    def after_last_batch(self) -> None:
+        """Let the last validation and its checkpoint see one model, also in teachers and averages."""
+        if not self._has_ended:
+            self._has_ended = True
+            self._run(lambda: self.at_site.agree_on_changed(states.FINAL_BATCH))
+            self._reset_constant_averages()
+
+    @override
+    def finished(self) -> None:
+        """Prepare for the hooks after the last round. An average that they load must not round the frozen weights."""
+        self._reset_constant_averages()
+        if self._leader.leads:
+            self.untrained.mark_final()
+
+    @override
+    def after_last_hooks(self, all_have_written: bool) -> None:
+        """Agree on the weights that hooks have written since the last round, and store them for an export."""
+
+        async def agree() -> None:
+            names = []
+            if all_have_written:
+                names = self._tensors.names
+            elif self.rounds.site.shares_late_writes:
+                names = await self._leader.call(self.untrained.written_since_final)
+            if names:
+                await self.at_site.agree_on(states.RESULT, await self._leader.read(names))
+
+        self._run(agree)
+
+    @override
+    def close(self, was_interrupted: bool) -> None:
+        self.unfrozen.close()
+
+    @override
+    def state_dict(self) -> dict[str, Any]:
+        """Return ``requires_grad`` of the parameters for which it has changed since the run began."""
+        first = set(self._tensors.first_trained)
+        flags = {name: p.requires_grad for name, p in self._tensors.module.named_parameters()}
+        return {"toggled": {name: flag for name, flag in flags.items() if flag != (name in first)}}

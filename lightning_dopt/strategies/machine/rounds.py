@@ -1,0 +1,545 @@
+"""The rounds of a site between the steps of a training loop."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack
+from dataclasses import asdict
+from functools import partial
+from typing import Any, TypedDict, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_dopt._earlier import defaults
+from lightning_dopt._utils.profiling import phase
+from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
+from lightning_dopt.plan import Plan
+from lightning_dopt.processes import launcher
+from lightning_dopt.sites import joining
+from lightning_dopt.sites.joining import RunEntry
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.options import SiteOptions
+from lightning_dopt.sites.rules import Rules
+from lightning_dopt.sites.site import Site
+from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
+from lightning_dopt.strategies.base.written import updates_last
+from lightning_dopt.strategies.machine import rewound
+from lightning_dopt.strategies.machine.accounting import StoreAccount, metrics_of
+from lightning_dopt.strategies.machine.assigned import AssignedBuffers
+from lightning_dopt.strategies.machine.batches import BatchSums
+from lightning_dopt.strategies.machine.constants import constants
+from lightning_dopt.strategies.machine.features import features_of
+from lightning_dopt.strategies.machine.features.base import Feature
+from lightning_dopt.strategies.machine.features.whole_model import site_tensors
+from lightning_dopt.strategies.machine.frozen import FrozenWeights
+from lightning_dopt.strategies.machine.identity import DataNames
+from lightning_dopt.strategies.machine.leader import Leader
+from lightning_dopt.strategies.machine.loaders import SiteLoaders
+from lightning_dopt.strategies.machine.position import SiteLoop
+from lightning_dopt.strategies.machine.rates import scheduled_share
+from lightning_dopt.strategies.machine.start import JoinedRun, SiteStart
+from lightning_dopt.strategies.machine.tensors import SiteTensors
+from lightning_dopt.strategies.machine.traits import attach_traits
+from lightning_dopt.strategies.machine.validation import ValidationChoice
+from lightning_dopt.strategies.machine.writes import SiteWrites
+from lightning_dopt_command.store.stores import Store, open_store
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Feature)
+
+GOODBYE_SECONDS = 5.0
+
+
+class _SyncState(TypedDict):
+    """The state that all ranks get from the leader after a sync. It is a dictionary, since only plain data is sent."""
+
+    step: int
+    next: int
+    """The step of the next sync."""
+    model: str
+    """See :attr:`~lightning_dopt.sites.modes.Mode.model_id`."""
+    ended: bool
+    spoiled: bool
+    """Whether the sync has replaced weights that were not finite or far off."""
+    log: dict[str, float]
+    features: list[Any]
+    """See :meth:`Feature.for_ranks`."""
+
+
+class SiteRounds:
+    """The rounds of a site, on every rank. The loop's steps are those of the run.
+
+    A loop calls :meth:`enter` and :meth:`join`. In each step it calls :meth:`before_step`, :meth:`add_samples` and
+    :meth:`after_step`. It ends with :meth:`finish`, and in any case with :meth:`close`.
+
+    Args:
+        loop: The training loop.
+        plan: The plan between the sites.
+        leader: Runs the protocol on rank 0.
+        run: :meth:`Leader.run`, with the strategy's handling of signals and lost ranks.
+    """
+
+    # From :meth:`enter` on:
+    entry: RunEntry
+    """This site's entry into the run; on rank 0 only."""
+    rules: Rules
+    key: str
+    """See :attr:`RunEntry.key`."""
+    loaders: SiteLoaders
+
+    # From :meth:`join` on:
+    site: Site
+    """The protocol of this site; on rank 0 only."""
+    tensors: SiteTensors
+    frozen: FrozenWeights
+    assigned: AssignedBuffers
+    writes: SiteWrites
+    traits: ReplicaTraits
+    account: StoreAccount
+    validation_number: int | None = None
+    """Names the present validation alike on all machines, and grows; ``None`` if only this machine validates now."""
+    has_last_model = False
+    """Whether this machine has taken its last round."""
+    is_validating = False
+    _is_closed = False
+
+    def __init__(
+        self,
+        loop: SiteLoop,
+        plan: Plan,
+        leader: Leader,
+        run: Callable[[Callable[[], Coroutine[Any, Any, T]]], T],
+    ) -> None:
+        self.loop = loop
+        self.plan = plan
+        self.leader = leader
+        self.run: Any = run
+        """Runs a coroutine on rank 0, and returns its result on all ranks."""
+        self._store: Store | None = None
+        self.active = False
+        """Whether the site has joined, and has not finished."""
+        self.features: list[Feature] = []
+        self.may_skip = False
+        """Whether the loop can skip steps."""
+        self.sees_updates = False
+        """Whether the loop calls :meth:`before_update`."""
+        self._closing = ExitStack()
+        self._started_at = launcher.started_at()
+        self._validation = ValidationChoice()
+        self._sums = BatchSums()
+        self._next_sync = -1
+        self._planned_step = -1
+        """The step for which :meth:`before_step` has run."""
+        self._counted_step = -1
+        """The last step that the protocol has been told of."""
+        self._counted_at = 0.0
+        self.numbers: dict[str, float] = {}
+        """The counts for logs, as of the last sync."""
+
+    def feature(self, kind: type[F]) -> F | None:
+        """Return a feature, if the run has it and the machine has begun to join."""
+        return next((each for each in self.features if isinstance(each, kind)), None)
+
+    # ------------------------------------------------------------------ start
+
+    def enter(self, url: str, options: SiteOptions, store_options: Mapping[str, Any]) -> bool:
+        """Enter the run, which needs no model yet. Return whether it began with the ``slow_link`` of 0.1.0, which it keeps.
+
+        Raises:
+            ValueError: the address, the secret or the plan is wrong.
+        """
+
+        async def enter() -> tuple[int, int | None, dict[str, bool], str]:
+            store = self._store = open_store(url, store_options)
+            self.entry = entry = await joining.enter(store, options, self.plan, rank_zero_warn, say=rank_zero_info)
+            return entry.number, entry.defaults, asdict(entry.rules), entry.key
+
+        number, version, rules, self.key = self.run(enter)
+        self.rules = Rules(**rules)
+        if version is not None:
+            given = self.plan
+            self.plan = defaults.of_format(version, given)
+            if self.leader.leads:
+                defaults.say_continues(self.plan, given)
+        # Earlier runs without a calendar have no use for the names of data.
+        reads = self.leader.leads and (self.rules.has_calendar or self.rules.weighs_data)
+        self.loaders = SiteLoaders(
+            number, options.shares, options.folder, DataNames(self.key, reads, self.leader.total)
+        )
+        self.loaders.divides_any_order = self.rules.divides_any_order
+        own_seed = torch.initial_seed() % 2**62
+        if self.leader.tell(own_seed) != [own_seed]:
+            self.loaders.seed_of_rank = dist.get_rank()
+        return bool(version == 3)
+
+    def is_undone(self, checkpoint: Any) -> bool:
+        """Return whether ``dopt rewind`` has come after a checkpoint, which then must not be resumed. Collective."""
+        return bool(self.run(lambda: rewound.is_undone(self.entry, checkpoint)))
+
+    def join(self, saved: dict[str, Any] | None, reseed: Callable[[int, int], None], ledger: Ledger) -> None:
+        """Load the run's model, or start the run from the module's, and move the loop to the run's step.
+
+        Args:
+            saved: From :meth:`own_state`, if training is resumed.
+            reseed: Gives this site random numbers of its own, by its number and first step.
+            ledger: Counts bytes and waits.
+
+        Raises:
+            ValueError: the run has a different model, is behind the checkpoint, or is another one that has ended.
+        """
+        loop = self.loop
+        leader = self.leader
+        self.account = StoreAccount(ledger)
+        self.tensors = leader.tensors = tensors = site_tensors(loop, saved or {})
+        self.assigned = AssignedBuffers(leader, (saved or {}).get("assigned", ()))
+        layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
+        self.follow_optimizers()
+        end, estimate = loop.ends()
+        start = SiteStart(loop, tensors, saved, self._started_at)
+        self.frozen = start.frozen
+        self._rates = start.rates
+        self._validation.takes_own = (saved or {}).get("validates_own", False)
+        self.run(lambda: start.restore_live(self.assigned))
+        self.writes = SiteWrites(self._trained().values())
+        self.traits = attach_traits(layout, loop, self._trained(), self.rules.first_edition)
+        self._closing.callback(lambda: self.traits.close())
+        for kind in features_of(self.rules):
+            self.features.append(kind(self, saved or {}))
+        if leader.leads:
+            halves = [feature.at_site for feature in self.features if feature.at_site is not None]
+            self.site = Site(self.entry, layout, self.assigned, end, estimate, halves)
+
+        async def join() -> tuple[JoinedRun, _SyncState]:
+            run = await start.join(self.site)
+            self.site.member.ranks = dist.get_world_size()
+            return run, self._state()
+
+        self._joined_run: JoinedRun
+        self._joined_run, state = self.rewrite(join)
+        self.active = True
+        self.account.start_clock()
+        if self._joined_run["stores_constants"]:
+            self._store_constants()
+        start.seed(self._joined_run, self.loaders, reseed)
+        self._follow(state)
+        for feature in self.features:
+            feature.joined()
+
+    def rewrite(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Call :attr:`run` for work that may write weights, which must not count as writes of the user's code."""
+        with self._copies.following():
+            result: T = self.run(make)
+        self.writes.synced()
+        return result
+
+    def _trained(self) -> dict[str, Tensor]:
+        present = self.tensors.present()
+        return {name: present[name] for name in self.tensors.parameters}
+
+    def follow_added(self, added: list[str]) -> None:
+        """Treat the weights that the run has added like those that it has begun with."""
+        if not self.tensors.follow(added):
+            return
+        self.writes.watch(self._trained().values())
+        if self.leader.leads:
+            self.traits.close()
+            self.traits = attach_traits(self.site.layout, self.loop, self._trained(), self.rules.first_edition)
+
+    def follow_optimizers(self) -> None:
+        """Take the loop's present optimizers."""
+        self._copies = CopiesOfWeights(self.loop.optimizers)
+        for feature in self.features:
+            feature.follow_optimizers()
+
+    def _store_constants(self) -> None:
+        blob, groups = constants(self.loop, self.tensors, in_groups=self.rules.shares_whole_model)
+        self.run(lambda: self.site.store_constants(blob, groups))
+
+    # ------------------------------------------------------------------ steps
+
+    def before_step(self, may_skip: bool) -> None:
+        """Skip the steps that this site has no time for, if the loop can follow. Further calls within a step do nothing."""
+        if self._planned_step == self.loop.step:
+            return
+        self.may_skip = may_skip
+        self.assigned.before_step()
+        skips = 0
+        next_sync = self._next_sync
+        if self.leader.leads:
+            if may_skip:
+                skips = self.site.skip(self.loop.next_save())
+            next_sync = self.site.next_sync  # it moves when a silent store answers again
+        skips, self._next_sync = self.leader.tell(skips, next_sync)
+        self._jump(skips)
+        self._planned_step = self.loop.step
+        for feature in self.features:
+            feature.before_step()
+
+    def add_samples(self, count: Tensor | float, length: int = 0) -> None:
+        """Add a batch to the site's weight; see :func:`~.batches.count_of`. ``length`` is its number of samples, if known."""
+        self._sums.length += length
+        self._sums.count = self._sums.count + count
+
+    def add_loss(self, loss: Tensor, factor: float = 1.0) -> None:
+        """Note the loss of a batch for ``dopt status``."""
+        if self.leader.leads and loss.numel() == 1:
+            self._sums.loss = self._sums.loss + loss.detach().reshape(()).float() * factor
+            self._sums.losses += 1
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Look for weights that the forward pass has written, unless the optimizer may have changed some since."""
+        self.sees_updates = True
+        if updates_last(optimizer):
+            self.writes.compare()
+
+    def after_step(self, ends: bool = False) -> bool:
+        """Send or apply what is due, if the loop has taken a step. Return whether there was a sync.
+
+        Args:
+            ends: Whether the loop ends here, even if that is before the step that it has announced.
+        """
+        if not self._count_steps():
+            return False
+        self.writes.stepped()
+        for feature in self.features:
+            feature.after_step()
+        self.traits.stepped()
+        if self.loop.step < self._next_sync and not ends:
+            return False
+        self._sync(partial(self._sync_site, ends))
+        return True
+
+    def _count_steps(self) -> int:
+        """Tell the protocol of the steps since the last call, and return their number."""
+        steps = self.loop.step - self._counted_step
+        if not steps:
+            return 0
+        now = time.perf_counter()
+        if self.leader.leads:
+            for _ in range(steps):
+                self.site.stepped((now - self._counted_at) / steps)
+        self._counted_step = self.loop.step
+        self._counted_at = now
+        return steps
+
+    def paused(self, seconds: float) -> None:
+        """Leave a pause out of the time of the next step, so that this site does not take itself for slow."""
+        self._counted_at += seconds
+
+    def _jump(self, steps: int) -> None:
+        if steps > 0:
+            self.loop.skip(steps)
+            self._counted_step = self.loop.step
+
+    # ------------------------------------------------------------------ a sync
+
+    def _sync(self, on_leader: Callable[[], Coroutine[Any, Any, _SyncState]]) -> None:
+        """Hand the work since the last sync to the protocol, wait for it, and follow its result. Collective."""
+        self.tensors.check(may_freeze=self.rules.shares_whole_model)
+        self.assigned.look()
+        for feature in self.features:
+            feature.before_sync()
+        # Writes of the user's code are looked for before the sync, which writes weights itself.
+        self.writes.compare()
+        self._report_work()
+        began = time.perf_counter()
+        with phase("wait"):
+            state = self.rewrite(on_leader)
+        self.account.count_wait(time.perf_counter() - began)
+        # The moments of weights that were not finite or far off would spoil the restored ones.
+        if state["spoiled"]:
+            for optimizer in self._copies.optimizers:
+                optimizer.state.clear()
+        self._follow(state)
+
+    def _report_work(self) -> None:
+        """Tell the protocol of the samples and the writes of all ranks. Collective."""
+        sums = self._sums
+        count, written = self.leader.total(float(sums.count), self.writes.found())
+        self._sums = BatchSums()
+        if not self.leader.leads:
+            return
+        for feature in self.features:
+            feature.trained(count, sums)
+        self.site.member.data = self.loaders.name
+        self.site.member.rate = scheduled_share(self.loop.optimizers)
+        if written:
+            self.site.overwritten()
+        if math.isfinite(count):
+            self.site.trained(count, sums.mean_loss())
+
+    async def _sync_site(self, ends: bool) -> _SyncState:
+        if ends:
+            self.site.counter.end_here()
+        await self.site.sync()
+        return self._state()
+
+    def _state(self) -> _SyncState:
+        """Count the bytes sent, and return the state that all ranks need after a sync."""
+        site = self.site
+        self.account.count_bytes(site)
+        return _SyncState(
+            step=site.step,
+            next=site.next_sync,
+            model=site.mode.model_id,
+            ended=site.ended,
+            spoiled=site.standing.spoiled,
+            log=metrics_of(site),
+            features=[feature.for_ranks() for feature in self.features],
+        )
+
+    def _follow(self, state: _SyncState) -> None:
+        """Move the loop to the leader's step, and stop it if nothing is left to train."""
+        for feature, data in zip(self.features, state["features"], strict=True):
+            feature.follow(data)
+        self._jump(state["step"] - self.loop.step)
+        self._next_sync = state["next"]
+        self.numbers = state["log"]
+        self._validation.synced(state["model"])
+        self._counted_step = self.loop.step
+        # The wait for a round must not count as time of the next step, or the site would take itself for slow.
+        self._counted_at = time.perf_counter()
+        if state["ended"]:
+            self.has_last_model = True
+            for feature in self.features:
+                feature.after_last_round()
+            self.loop.stop()
+
+    # ------------------------------------------------------------------ the run's model
+
+    def anchors(self) -> dict[str, Tensor]:
+        """Return the run's model on rank 0, which makes room for a copy of it. Collective."""
+        self.assigned.look()
+        if not self.leader.leads:
+            return {}
+        self.site.mode.make_room()
+        return self.site.anchors()
+
+    def before_validation(self) -> None:
+        """Put the run's model into the module until :meth:`after_validation`, if :class:`ValidationChoice` takes it."""
+        self.is_validating = True
+        if not self.active or self.tensors.shown:
+            return
+        self.assigned.leave_steps()
+        self._validation.begin(self.loop.step)
+        if not self._validation.takes_own:
+            self.show()
+
+    def show(self) -> None:
+        """Put the run's model into the module, until :meth:`after_validation`, even if it has been validated before."""
+        self.tensors.show(self.anchors())
+        self.writes.mark()
+
+    @property
+    def module_is_as_validated(self) -> bool:
+        """Whether a checkpoint takes the module as it is, so that it holds the weights that its metrics are of."""
+        return self.tensors.shown or self._validation.own_validated_at == self.loop.step
+
+    def after_validation(self) -> None:
+        """Continue with the site's own weights, or with those that the user's code has written."""
+        self.is_validating = False
+        if not self.active:
+            return
+        self.assigned.look()
+        if self.tensors.hide():
+            self.writes.continue_from_mark()
+
+    def own_state(self, collective: bool, copies: bool = True) -> dict[str, Any]:
+        """Return what a resumed site needs besides the run. Its weights and error feedback need all ranks."""
+        own: dict[str, Any] | None = None
+
+        # The state is not returned, since the leader would then send it to all ranks.
+        async def read() -> None:
+            nonlocal own
+            own = await self.site.mode.state_dict(copies, copies_live=self.tensors.shown)
+
+        if collective and self.active:
+            self.assigned.look()
+            self._report_work()
+            with self.tensors.own_weights():
+                self.run(read)
+        state = self.frozen.state_dict()
+        for feature in self.features:
+            state |= feature.state_dict()
+        return {
+            **state,
+            "assigned": self.assigned.names,
+            "run": self._joined_run["creator"],
+            "number": self.loaders.number,
+            "began": self.loaders.began,
+            "rates": self._rates,
+            "validates_own": self._validation.takes_own,
+            "loop": self.loop.state_dict(),
+            "own": own,
+        }
+
+    # ------------------------------------------------------------------ end
+
+    def take_last_rounds(self) -> None:
+        """End at the present step, and put the last model into the module, unless that has happened. Collective."""
+        if self.active and not self.has_last_model:
+            self._count_steps()
+            self._sync(partial(self._sync_site, ends=True))
+        if self.active:
+            for feature in self.features:
+                feature.after_last_batch()
+
+    def finish(self) -> None:
+        """Contribute the last steps, leave the run's model in the module, and see to it that it can be exported."""
+        if not self.active:
+            return
+        self._count_steps()
+        if self.run(self._lacks_constants):
+            self._store_constants()
+        self._sync(self._finish_site)
+        self.active = False
+        if self.leader.leads:
+            self.site.history.anchors.clear()  # the module holds them now, and the end of a fit copies it
+        if not self.rules.shares_whole_model:
+            self.frozen.warn_if_moved()
+        for feature in self.features:
+            feature.finished()
+
+    def after_last_hooks(self, all_have_written: bool = False) -> None:
+        """Agree on the weights that hooks have written after :meth:`finish`, and compare the result with the other machines'.
+
+        Args:
+            all_have_written: Whether the machines may have loaded different weights, although this one's are unchanged.
+        """
+        if not self.active:
+            for feature in self.features:
+                feature.after_last_hooks(all_have_written)
+
+    async def _lacks_constants(self) -> bool:
+        return not self._joined_run["stores_constants"] and await self.site.mode.lacks_constants()
+
+    async def _finish_site(self) -> _SyncState:
+        await self.site.finish()
+        state = self._state()
+        # The loop has ended by itself, and need not be stopped.
+        state["ended"] = False
+        return state
+
+    def close(self, failed: bool) -> None:
+        """Remove all hooks, and release the store. Not collective."""
+        was_interrupted, self.active = self.active, False
+        store, self._store = self._store, None
+        if was_interrupted:
+            self.tensors.hide(agree=False)
+            if self.leader.leads:
+                self.leader.try_alone(self.site.leave(), GOODBYE_SECONDS)
+        if not self._is_closed:
+            self._is_closed = True
+            for feature in self.features:
+                feature.close(was_interrupted)
+        self._closing.close()
+        if store is not None:  # a host would wait for this machine
+            self.leader.try_alone(store.close(), GOODBYE_SECONDS)
+        self.leader.close(failed)

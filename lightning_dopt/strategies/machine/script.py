@@ -1,0 +1,229 @@
+"""Describe what a script trains, and name the differences between two descriptions."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import hashlib
+import inspect
+import os
+import re
+import sys
+import textwrap
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum
+from functools import cache, partial
+from types import SimpleNamespace
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from lightning_dopt.strategies.machine.datasets import keyed_hash
+
+Description = dict[str, dict[str, str]]
+"""Values as text, by their kind and name."""
+
+_MAY_DIFFER = re.compile(
+    r"""(^|_)(
+        paths?|dirs?|dirpath|directory|folders?|files?|filename|root|url|cache|ckpt|checkpoint(s|ing)?|resume
+        |batch_?size|bs|micro_batch|accumulate|accumulation|workers|threads|pin_memory|prefetch
+        |devices?|gpus?|nodes|accelerator|strategy|compile|(local|global|node)_rank|host(name)?|port
+        |(max|total|num|n|train|training)_(steps|epochs?|iters|time)
+        |logger|logging|logdir|log_(every|interval|freq)|wandb|verbose|timestamp|(run|exp|experiment|job)_(name|id)
+        |(hf|hub|api|auth|access)_(token|key)|secret|password|instantiator
+    )(_|$)|^(epochs|steps|batch|token)$""",
+    re.VERBOSE | re.IGNORECASE,
+)
+"""Names of places, of the hardware, of the length and the logs of a run, and of secrets. A difference in them is only mentioned."""
+_HIDDEN = "#"
+"""Begins the hash that stands for a text."""
+_PATH = re.compile(r"[/~]|\.\.?/|\w+://")
+_LONGEST = 60
+_DEPTH = 6
+
+
+def describe(
+    module: nn.Module, optimizers: Sequence[Optimizer], datamodule: object = None, key: str = ""
+) -> Description:
+    """Return what defines the training, for the store.
+
+    Args:
+        module: The module.
+        optimizers: Its optimizers.
+        datamodule: Its data module, if any.
+        key: The run's key. With it the description has all hyperparameters but paths, and only hashes of their texts, any of
+            which may be a secret. Runs of earlier releases have none, and leave out the names that seem to differ anyway.
+    """
+    description = {
+        **of_module(module),
+        "optimizer": _of_optimizers(optimizers),
+        "data": _shared_hyperparameters(datamodule),
+    }
+    if not key:
+        return description
+    return description | {"hyperparameters": _hidden(module, key), "data": _hidden(datamodule, key)}
+
+
+def _hidden(owner: object, key: str) -> dict[str, str]:
+    described = {}
+    for name, value in hyperparameters(owner).items():
+        has_text = any(isinstance(part, str) for part in (value if isinstance(value, list) else [value]))
+        if not _is_path(value):
+            described[name] = f"{_HIDDEN}{keyed_hash(key, (name, value))}" if has_text else _as_text(value)
+    return described
+
+
+def of_module(module: nn.Module) -> Description:
+    """Return the hyperparameters of a module, and hashes of the user's classes in it."""
+    classes = dict.fromkeys(kind for part in module.modules() for kind in type(part).__mro__)
+    code = {kind.__name__: _hash_of_code(kind) for kind in classes}
+    return {
+        "hyperparameters": _shared_hyperparameters(module),
+        "code": {name: value for name, value in code.items() if value},
+    }
+
+
+def changed_settings(run: Description, own: Description, with_data: bool) -> list[str]:
+    """Name the settings that both have, with different values. Machines may have data modules of their own."""
+    labels = {"hyperparameters": "the hyperparameter", "optimizer": "the"}
+    if with_data:
+        labels["data"] = "the data module's"
+    return [
+        f"{label} {name} {_difference(own[kind][name], run[kind][name])}"
+        for kind, label in labels.items()
+        for name in _differing(run[kind], own[kind])
+        if kind == "optimizer" or not _may_differ(name)
+    ]
+
+
+def changed_as_usual(run: Description, own: Description) -> list[str]:
+    """Name the module's hyperparameters that differ, and that by their names only seem to describe a machine or a start."""
+    return list(filter(_may_differ, _differing(run["hyperparameters"], own["hyperparameters"])))
+
+
+def _differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
+    return [name for name, value in own.items() if run.get(name, value) != value]
+
+
+def _difference(own: str, run: str) -> str:
+    if own.startswith(_HIDDEN) or run.startswith(_HIDDEN):
+        return "differs from the run's"
+    return f"is {own} here and {run} in the run"
+
+
+def _may_differ(name: str) -> bool:
+    return any(map(_MAY_DIFFER.search, name.split(".")))
+
+
+def changed_code(run: Description, own: Description) -> list[str]:
+    """Name the classes that were edited or replaced."""
+    theirs = run["code"]
+    mine = own["code"]
+    changes = [f"the code of {name} differs" for name in mine if theirs.get(name, mine[name]) != mine[name]]
+    added = sorted(mine.keys() - theirs.keys())
+    removed = sorted(theirs.keys() - mine.keys())
+    # A class that only one side has may be installed as a package on the other.
+    if added and removed:
+        changes.append(f"the module has {', '.join(added)} here and {', '.join(removed)} in the run")
+    return changes
+
+
+def hyperparameters(owner: object) -> dict[str, Any]:
+    """Return the :func:`plain_values` in the ``hparams`` of a module or data module."""
+    return plain_values(getattr(owner, "hparams", {}))
+
+
+def plain_values(configuration: object) -> dict[str, Any]:
+    """Return the numbers, texts and names of classes in a configuration. Nested names are joined by dots."""
+    return dict(_flattened("", configuration, _DEPTH))
+
+
+def _shared_hyperparameters(owner: object) -> dict[str, str]:
+    shared = {}
+    for name, value in hyperparameters(owner).items():
+        if not _may_differ(name) and not _is_path(value):
+            shared[name] = _as_text(value)
+    return shared
+
+
+def _is_path(value: object) -> bool:
+    if isinstance(value, list):
+        return any(map(_is_path, value))
+    return isinstance(value, str) and (bool(_PATH.match(value)) or os.path.exists(value))
+
+
+def _flattened(name: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, Enum):
+        yield name, value.name
+    elif _is_plain(value):
+        yield name, value
+    elif isinstance(value, list | tuple) and all(map(_is_plain, value)):
+        yield name, list(value)
+    elif inspect.isclass(value) or inspect.isroutine(value):
+        yield name, value.__name__
+    elif isinstance(value, nn.Module):
+        yield name, type(value).__name__
+    elif depth:
+        for key, part in _parts(value).items():
+            yield from _flattened(f"{name}.{key}".lstrip("."), part, depth - 1)
+
+
+def _is_plain(value: object) -> bool:
+    return value is None or isinstance(value, int | float | str)
+
+
+def _parts(value: Any) -> Mapping[Any, Any]:
+    """Return the entries of a configuration; nothing for other objects, which have no text that machines share."""
+    omegaconf = sys.modules.get("omegaconf")
+    if omegaconf is not None and omegaconf.OmegaConf.is_config(value):
+        # Reading its entries would raise for those that are missing.
+        value = omegaconf.OmegaConf.to_container(value)
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, partial):
+        return {"function": value.func, **value.keywords}
+    if isinstance(value, Namespace | SimpleNamespace):
+        return vars(value)
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return {}
+
+
+def _as_text(value: object) -> str:
+    text = f"{value:.9g}" if isinstance(value, float) else repr(value)
+    if len(text) <= _LONGEST:
+        return text
+    return f"{text[:_LONGEST]}... ({_hash(text)})"
+
+
+def _of_optimizers(optimizers: Sequence[Optimizer]) -> dict[str, str]:
+    """Return classes and constants. Learning rates are compared elsewhere, and flags such as ``fused`` follow the device."""
+    settings = {"optimizer": " and ".join(type(optimizer).__name__ for optimizer in optimizers)}
+    for number, optimizer in enumerate(optimizers, 1):
+        for name, value in _flattened("", getattr(optimizer, "defaults", {}), 1):
+            if name not in ("lr", "fused", "foreach", "capturable"):
+                settings[f"{name} of optimizer {number}"] = _as_text(value)
+    return settings
+
+
+@cache
+def _hash_of_code(kind: type) -> str:
+    """Return a hash that ignores comments and layout; nothing for a class of an installed package, or without a source."""
+    try:
+        is_installed = re.search(r"[/\\](site|dist)-packages[/\\]", inspect.getfile(kind))
+        if is_installed or kind.__module__.partition(".")[0] in {"lightning_dopt", *sys.stdlib_module_names}:
+            return ""
+        tree = ast.parse(textwrap.dedent(inspect.getsource(kind)))
+    except (OSError, TypeError, SyntaxError):
+        return ""
+    # Versions of Python differ in the quotes and parentheses that they write, so the nodes give the structure.
+    words = re.sub(r"""[()'"\\\s]""", "", ast.unparse(tree))
+    return _hash(words + "".join(type(node).__name__ for node in ast.walk(tree)))
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]

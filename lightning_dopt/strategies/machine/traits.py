@@ -1,0 +1,28 @@
+"""Tell the layout of a site how the changes of its module are sent."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from torch import Tensor
+
+from lightning_dopt.engine.inner import InnerOptimizers
+from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.outer import roles_of
+from lightning_dopt.sites.layout import Layout
+from lightning_dopt.strategies.base.loop import Loop
+from lightning_dopt.strategies.machine.tensors import is_sharded
+
+
+def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], first_edition: bool) -> ReplicaTraits:
+    """Give a layout the traits of the trained parameters, and return them. They need a call after each step."""
+    inner = InnerOptimizers(loop.optimizers, parameters)
+    traits = ReplicaTraits(layout.plan, inner, roles_of(loop.module), first_edition=first_edition)
+    if any(sync.isotropic for sync in layout.plan) and not any(map(is_sharded, parameters.values())):
+        traits.watch_masks(parameters, 1)
+    layout.sparse_changes = traits.has_sparse_changes
+    layout.wants_rotation = traits.rotates_signs
+    for fragment in layout.fragments:
+        fragment.sender = traits.sender(fragment.sync)
+        fragment.device = next(iter(parameters.values())).device
+    return traits
