@@ -30,6 +30,10 @@ _UNKNOWN_ROUND = 20.0
 """Seconds that are assumed for a round before any step was measured."""
 
 
+def _stride_at(ratio: float) -> float:
+    return ratio if ratio > SLACK else 1.0
+
+
 class Pace:
     """Measures the steps of a site, and looks out for sites that are ahead of it.
 
@@ -66,6 +70,7 @@ class Pace:
         self._seconds: deque[float] = deque(maxlen=min(max(self.member.layout.period, 5), 100))
         self._stride = 1.0
         """Steps that the fastest site takes during one of this site."""
+        self._has_compared = False
         self._owed = 0.0
         """Steps of the run that have passed during this site's steps, and that it has not skipped yet."""
         self._hurries = False
@@ -112,7 +117,14 @@ class Pace:
         """The share of the run's steps that this site has time for."""
         if self.offers_ahead:
             return 1 / (MARGIN * self._stride)
-        return 1 / self._stride if self.member.options.pace else 1.0
+        # A newcomer that claimed the fastest site's speed would get a share of the epoch that it cannot read.
+        stride = self._stride if self._has_compared else _stride_at(self._ratio(self.step_seconds))
+        return 1 / stride if self.member.options.pace else 1.0
+
+    def _ratio(self, seconds: float) -> float:
+        """Return a step's time in those of the fastest site of the last record."""
+        fastest = self.history.head.step_seconds
+        return seconds / fastest if fastest else 1.0
 
     def _owed_after_a_step(self) -> float:
         stride = MARGIN * self._stride
@@ -215,15 +227,11 @@ class Pace:
 
     def compare(self, own: Offer | None) -> None:
         """Compare this site's speed with that of the last record, which has the site's ``own`` offer if that was on time."""
-        fastest = self.history.head.step_seconds
-        seconds = self.step_seconds
         # The offer's time was measured in the same round as that of the fastest site.
-        if own is not None:
-            seconds = own.step_seconds
-        ratio = 1.0
-        if fastest:
-            ratio = seconds / fastest
-        self._stride = ratio if ratio > SLACK else 1.0
+        seconds = self.step_seconds if own is None else own.step_seconds
+        ratio = self._ratio(seconds)
+        self._stride = _stride_at(ratio)
+        self._has_compared = seconds > 0
         is_awaited = data_sets.waits_for(self.history.head) is not None
         if self.member.layout.fitted and self.member.options.pace and not is_awaited:
             self._advise(ratio)

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 from lightning_dopt.files import read_table
 from lightning_dopt.lightning import rank_zero_info
 
+from ..predictions import spreadsheet_cell
 from .errors import InputError
-from .predictions import spreadsheet_cell
 
 T = TypeVar("T")
 Reader = Callable[[Path], Iterable[tuple[str, Any]]]

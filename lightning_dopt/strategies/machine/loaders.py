@@ -98,7 +98,7 @@ class SiteLoaders:
         self.data: list[TrainingData] = []
         """The present training loaders. A reload replaces the list."""
         self.kept_name = ""
-        """The name of the data in a script that loads new ones for its epochs; see :mod:`~lightning_dopt.strategies.sites.lengths`."""
+        """The name of the data in a script that loads new ones for its epochs; see :mod:`..sites.lengths`."""
         self._first_epoch = 0
         """The epoch before which the present samplers have not been used on any machine."""
         self._is_new_setup = False

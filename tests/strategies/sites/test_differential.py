@@ -57,9 +57,11 @@ def test_a_drawn_script_means_what_it_means_under_ddp(tmp_path, seed):
         assert weight_of_second_machine(tmp_path) == pytest.approx(0.5, abs=0.06)
     else:
         assert coverage(results) >= coverage(expected) - 0.07
-        # Batches of a sampler that are of different sizes cannot be divided, and the line about epochs says so.
-        is_divided = "different data sets" not in outcomes[0].said
+        # Batches of a sampler that are of different sizes cannot be divided, and a warning says so.
+        is_divided = "data" not in warned
         assert is_divided or (script.second_batch != Script.second_batch and script.sampler in ("subclass", "batches"))
+        if not is_divided:
+            warned -= {"data", "batches"}
         assert not is_divided or passes(results) == pytest.approx(passes(expected), rel=0.1)
 
     distance = max(abs(ours - theirs) for ours, theirs in zip(course(results[0]), course(expected[0]), strict=True))

@@ -11,6 +11,8 @@ from lightning_dopt_command.store.log import to_json
 
 SHARED_EPOCHS = 6
 """The number of last epochs that the others hear of."""
+SHARED_SAMPLES = 64
+"""The number of training samples whose hashes the others get."""
 _LONGEST_TEXT = 400
 
 
@@ -35,6 +37,10 @@ class Report:
     """:attr:`EpochRead.read` by epoch."""
     first_samples: str = ""
     """A hash of the first samples that it has trained on."""
+    training: frozenset[int] = frozenset()
+    """The lowest hashes of its training samples."""
+    training_name: str = ""
+    """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
     """The lowest hashes of its validation samples."""
     validation_name: str = ""
@@ -49,7 +55,8 @@ class Report:
     def encode(self) -> bytes:
         """Return the content of its object in the store."""
         read = {epoch: sorted(samples) for epoch, samples in sorted(self.read.items())[-SHARED_EPOCHS:]}
-        return to_json({**vars(self), "read": read, "validation": sorted(self.validation)})
+        hashes = {"training": sorted(self.training), "validation": sorted(self.validation)}
+        return to_json({**vars(self), "read": read, **hashes})
 
     @classmethod
     def parse(cls, content: bytes) -> Report | None:
@@ -60,6 +67,8 @@ class Report:
                 name=_printable(given["name"]),
                 read={int(epoch): _numbers(samples) for epoch, samples in given["read"].items()},
                 first_samples=str(given["first_samples"]),
+                training=_numbers(given["training"]),
+                training_name=str(given["training_name"]),
                 validation=_numbers(given["validation"]),
                 validation_name=str(given["validation_name"]),
                 validation_size=int(given["validation_size"]),
@@ -78,7 +87,7 @@ class Observations:
     report: Report
     epochs: Mapping[int, EpochRead] = field(default_factory=dict)
     trained: frozenset[int] = frozenset()
-    """The lowest hashes of its training samples."""
+    """Many more hashes than in :attr:`Report.training`, among which the others' validation samples are sought."""
     learning_rate: float | None = None
     """The last learning rate, as a share of the highest."""
 

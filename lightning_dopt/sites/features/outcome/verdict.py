@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import mean
 
-from lightning_dopt.sites.features.outcome.observations import EpochRead, Observations, Report
+from lightning_dopt.sites.features.outcome.observations import SHARED_SAMPLES, EpochRead, Observations, Report
 
 LEAST_COVERAGE = 0.85
 """Machines that draw their samples independently reach 0.75 at most. Shares that follow their speeds miss a few percent."""
@@ -79,6 +79,7 @@ class Judge:
         self._judge_epochs(own, others)
         self._judge_batches(own.report, others)
         for other in others.values():
+            self._judge_data(own.report, other)
             self._judge_validation(own, other)
         self._judge_state(own.report, others)
         for report in (own.report, *others.values()):
@@ -99,8 +100,9 @@ class Judge:
             return
         coverage = self.verdict.coverage = mean(self._coverage.values())
         # Epochs are short while speeds are being measured or change, and later ones make up for that.
-        is_sure = len(self._coverage) >= MANY_EPOCHS or (own.report.record and len(self._coverage) == len(own.epochs))
-        if coverage < LEAST_COVERAGE and is_sure:
+        have_ended = all(report.record for report in (own.report, *others.values()))
+        is_complete = own.report.record and len(self._coverage) == len(own.epochs)
+        if coverage < LEAST_COVERAGE and (len(self._coverage) >= MANY_EPOCHS or have_ended or is_complete):
             self._find(
                 "coverage",
                 f"an epoch reads only {coverage:.0%} of the training data of machine {own.report.name} on average; {LOCKSTEP}",
@@ -136,6 +138,16 @@ class Judge:
                 f"machines {own.name} and {names[0]} train on the same batches, so one of them adds nothing; give each its own "
                 f"part of the data, as by trainer.strategy.site_number; or {LOCKSTEP}",
             )
+
+    def _judge_data(self, own: Report, other: Report) -> None:
+        names = {own.training_name, other.training_name}
+        if "" in names or len(names) == 1 or len(own.training & other.training) < 0.9 * SHARED_SAMPLES:
+            return
+        self._find(
+            "data",
+            f"machines {own.name} and {other.name} have the same samples, but in different orders or batches, so each reads "
+            f"all of them in an epoch; sort the files, and give a sampler of your own one batch size; or {LOCKSTEP}",
+        )
 
     def _judge_validation(self, own: Observations, other: Report) -> None:
         mine = own.report

@@ -15,7 +15,7 @@ from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
-from lightning_dopt.sites.features.outcome.observations import EpochRead
+from lightning_dopt.sites.features.outcome.observations import SHARED_SAMPLES, EpochRead
 from lightning_dopt.strategies.machine.batches import length_of
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
@@ -162,6 +162,7 @@ class SelfCheck(Feature):
         if self.exchange is not None and len(new):
             trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
             self._observe(trained=frozenset(trained))
+            self._report(training=frozenset(trained[:SHARED_SAMPLES]))
 
     # ------------------------------------------------------------------ epochs
 
@@ -188,7 +189,7 @@ class SelfCheck(Feature):
         epochs = {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers), is_new)}
         epochs = dict(list(epochs.items())[-KEPT_EPOCHS:])
         self._observe(epochs=epochs)
-        self._report(read={number: part.read for number, part in epochs.items()})
+        self._report(read={number: part.read for number, part in epochs.items()}, training_name=data.name or "")
 
     # ------------------------------------------------------------------ the learning rate and the end
 
