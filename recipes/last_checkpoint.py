@@ -32,6 +32,9 @@ class LastCheckpoint(ModelCheckpoint):
         best_mode: Whether its lowest or its highest value is the best.
     """
 
+    is_home_of_restarts = True
+    """Fixed ranks under ``dopt host`` save here for their restarts, and keep no second checkpoint."""
+
     def __init__(
         self,
         dirpath: str,

@@ -8,8 +8,10 @@ from typing import Any
 from typing_extensions import override
 
 from lightning_dopt.callbacks.run_status import RunStatus
-from lightning_dopt.lightning import LightningModule
+from lightning_dopt.comm import relayed
+from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.processes import launcher
+from lightning_dopt.strategies.machine import comparison
 from lightning_dopt.strategies.restarts.best import BestScores
 from lightning_dopt.strategies.restarts.fixed_ranks import RanksRestart
 from lightning_dopt_command import readings
@@ -17,9 +19,23 @@ from lightning_dopt_command import readings
 
 def add_callbacks(trainer: Any) -> None:
     """Give a Trainer the callbacks for the fit that begins, in place of those that a failed fit has left. Collective."""
-    ours = _LauncherStatus | RanksRestart | BestScores
-    trainer.callbacks = [*(each for each in trainer.callbacks if not isinstance(each, ours)), _LauncherStatus()]
+    ours = _SameScript | _LauncherStatus | RanksRestart | BestScores
+    trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, ours)]
+    trainer.callbacks += [_SameScript(), _LauncherStatus()]
     RanksRestart(trainer, launcher.begin_fit()).attach()
+
+
+class _SameScript(Callback):
+    """Compares the machines before the first step."""
+
+    @override
+    def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        def gather(value: Any) -> list[Any]:
+            return list(trainer.strategy.gather(value).values())
+
+        trainer.callbacks = [each for each in trainer.callbacks if each is not self]
+        relayed.forbid_pickles()  # the script has made its optimizers
+        comparison.refuse_unequal_machines(pl_module, trainer.optimizers, comparison.options_of(trainer), gather)
 
 
 class _ToLauncher:

@@ -94,5 +94,5 @@ def refuse_unequal(calls: Mapping[int, tuple[str, int]]) -> None:
     places = [f"rank(s) {', '.join(these)} in {call} after {steps} steps" for (call, steps), these in ranks.items()]
     advice = "Make each of these calls on all ranks"
     if len({call for call, _ in ranks}) == 1:
-        advice = f"Give all ranks the same number of batches, or use {rendezvous.HOST_AND_JOIN}"
+        advice = f"Give all ranks the same number of batches, or use {rendezvous.own_pace()}"
     raise SyncError(f"ranks are out of step: {'; '.join(places)}. {advice}")

@@ -11,11 +11,13 @@ from typing import NoReturn
 from typing_extensions import override
 
 from lightning_dopt.checkpoints import rank_store, tensors
-from lightning_dopt.comm import relayed
+from lightning_dopt.comm import plain, relayed
 from lightning_dopt.lightning import SIGTERMException, rank_zero_info, rank_zero_warn
+from lightning_dopt.loops import calls
 from lightning_dopt.loops.run import Run
 from lightning_dopt.processes import hosted_nodes, launcher, pauses
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
+from lightning_dopt.strategies.machine import comparison
 from lightning_dopt.strategies.machine.features.reporter import devices_in_words
 from lightning_dopt_command import readings
 from lightning_dopt_command.relay import client, layout
@@ -41,6 +43,8 @@ class RelayedRun(Run):
         self._reading = readings.Reading("", secrets.token_hex(4), device=devices_in_words(self.device, local_size))
         self._began = self._reported = time.monotonic()
         super()._connect()
+        with calls.before_the_run("attach"):
+            comparison.refuse_unequal_machines(self.loop.module, self.loop.optimizers, {}, plain.all_gather)
         launcher.joined()
 
     def _report(self, state: str = readings.TRAINING) -> None:
@@ -79,6 +83,7 @@ class RelayedRun(Run):
     def _begin_pauses(self) -> None:
         self._pauses = pauses.Pauses(self._fit, self.global_rank, self.world_size, self.step, self.timeout)
         self._hooks.callback(self._pauses.close)
+        self._signal.note_interrupts()
         self._report()
         if self.save_at_signal is None:
             rank_zero_warn(

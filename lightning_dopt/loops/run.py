@@ -468,7 +468,7 @@ class Run(RunState):
         # The store ends with rank 0, so that rank must wait until all others have read the step from it.
         self.gather(None)
         self._disconnect()
-        raise SystemExit(signals.STATUS)
+        raise KeyboardInterrupt if self._signal.is_interrupted else SystemExit(signals.STATUS)
 
     # ------------------------------------------------------------------ state
 

@@ -8,8 +8,9 @@ import threading
 from datetime import timedelta
 from typing import Any
 
+from lightning_dopt.comm.reminder import say
 from lightning_dopt.processes.acknowledge import Acknowledgment
-from lightning_dopt.processes.stop_signal import TERMINATED
+from lightning_dopt.processes.stop_signal import INTERRUPTED, TERMINATED
 from lightning_dopt.processes.stop_step import StepAgreement
 
 STATUS = 128 + signal.SIGTERM
@@ -30,6 +31,8 @@ class StopStep(StepAgreement):
         super().__init__(store, rank, size, timeout.total_seconds(), lambda: self.noted)
         self.noted = False
         """Whether this rank has got the signal."""
+        self.is_interrupted = False
+        """Whether that signal was Ctrl-C."""
         self._process = os.getpid()
         self._acknowledgment = Acknowledgment({})
         earlier = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
@@ -40,11 +43,24 @@ class StopStep(StepAgreement):
             self._acknowledgment = Acknowledgment({signal.SIGTERM: f"[rank {rank}] {TERMINATED}"})
             signal.signal(signal.SIGTERM, self._on_signal)
 
+    def note_interrupts(self) -> None:
+        """Treat the first Ctrl-C as SIGTERM, unless the user handles it."""
+        if _may_set_handlers() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, self._on_interrupt)
+
+    def _on_interrupt(self, number: int, frame: object) -> None:
+        if self.is_interrupted or os.getpid() != self._process:
+            raise KeyboardInterrupt
+        self.noted = self.is_interrupted = True
+        say(INTERRUPTED)
+
     def close(self) -> None:
         """Let the signal end the process again."""
         if not _may_set_handlers():
             return
         self._acknowledgment.close()
+        if signal.getsignal(signal.SIGINT) == self._on_interrupt:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         if signal.getsignal(signal.SIGTERM) == self._on_signal:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

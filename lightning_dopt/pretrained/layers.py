@@ -10,12 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.pretrained import _private_transformers
 from lightning_dopt.pretrained.causal_lm import absolute
 from lightning_dopt.pretrained.lora import add_adapters
 from lightning_dopt.pretrained.weight_files import WeightFiles
-
-_CONTAINERS = ("model", "language_model", "vision_model", "base_layer")
-"""Parts of names that differ between a model and its files."""
 
 
 def skeleton(name: str, lora: int, dtype: str, attention: str | None = None, **adapters: Any) -> Any:
@@ -55,8 +53,12 @@ def matrices(model: Any) -> dict[str, nn.Module]:
     return {name: part for name, part in linear.items() if part is not head and ".lora_" not in name}
 
 
+def _without_adapters(name: str) -> str:
+    return name.replace(".base_layer", "")
+
+
 class LayerReader:
-    """Loads weights into a :func:`skeleton`, one tensor at a time.
+    """Loads weights into a :func:`skeleton`, one tensor at a time, with the conversions of ``from_pretrained``.
 
     Args:
         model: The skeleton.
@@ -70,28 +72,30 @@ class LayerReader:
         self._quantize = quantize
         self._matrices = matrices(model)
         self._tensors = {name: t for name, t in model.state_dict(keep_vars=True).items() if ".lora_" not in name}
-        by_short_name = {self._short(key): key for key in files.file_of}
-        self._keys = {}
-        for name in self._tensors:
-            if name in files.file_of:
-                self._keys[name] = name
-            elif self._short(name) in by_short_name:
-                self._keys[name] = by_short_name[self._short(name)]
+        weights = {_without_adapters(name): tensor for name, tensor in self._tensors.items()}
+        sources = _private_transformers.sources(model, weights, files.file_of)
+        self._used = {key for source in sources.values() for key in source.keys}
         # Tied weights may be stored under one of their names only.
-        by_tensor = {id(self._tensors[name]): key for name, key in self._keys.items()}
-        self._keys = {name: by_tensor[id(t)] for name, t in self._tensors.items() if id(t) in by_tensor} | self._keys
+        stored_name = {id(weights[name]): name for name in sources if name in weights}
+        self._sources = {}
+        for name, tensor in self._tensors.items():
+            plain = _without_adapters(name)
+            found = plain if plain in sources else stored_name.get(id(tensor))
+            if found is not None:
+                self._sources[name] = found, sources[found]
 
-    def _short(self, name: str) -> str:
-        return ".".join(part for part in name.split(".") if part not in (*_CONTAINERS, self._model.base_model_prefix))
+    def _key(self, name: str) -> str:
+        """Return the first name in the files from which a weight is made."""
+        _, source = self._sources[name]
+        return next(iter(source.keys))
 
     def missing(self) -> list[str]:
         """Return the weights of the model that the files lack."""
-        return [name for name in self._tensors if name not in self._keys]
+        return [name for name in self._tensors if name not in self._sources]
 
     def unexpected(self) -> list[str]:
         """Return the weights of the files that the model lacks. Scales lie below the name of their weight."""
-        used = set(self._keys.values())
-        return [key for key in self._files.file_of if key not in used and ".weight." not in key]
+        return [key for key in self._files.file_of if key not in self._used and ".weight." not in key]
 
     def load(self, names: Collection[str], device: torch.device) -> None:
         """Load the pretrained tensors among these names.
@@ -102,7 +106,7 @@ class LayerReader:
         chosen = {id(tensor): name for name, tensor in self._tensors.items() if name in names}
         for name in chosen.values():
             layer = name.removesuffix(".weight")
-            is_stored_quantized = f"{self._keys[name]}.absmax" in self._files.file_of
+            is_stored_quantized = f"{self._key(name)}.absmax" in self._files.file_of
             if layer in self._matrices and (self._quantize or is_stored_quantized):
                 self._load_quantized(layer, device)
             else:
@@ -110,10 +114,11 @@ class LayerReader:
 
     def _read(self, name: str) -> Tensor:
         wanted = self._tensors[name]
-        values = self._files.read(self._keys[name], wanted.dtype)
+        stored_name, source = self._sources[name]
+        values = source.read(self._model, stored_name, lambda key: self._files.read(key, wanted.dtype))
         if values.shape != wanted.shape:
             raise RefusalError(
-                f"{self._keys[name]} has the shape {tuple(values.shape)}, but config.json needs {tuple(wanted.shape)}"
+                f"{self._key(name)} has the shape {tuple(values.shape)}, but config.json needs {tuple(wanted.shape)}"
             )
         return values
 
@@ -128,7 +133,7 @@ class LayerReader:
         options = {"compress_statistics": False, "quant_type": "nf4"}
         layer = bnb.Linear4bit(inputs, outputs, False, plain.weight.dtype, device="meta", **options)
         layer.support_avx512bf16_for_cpu = False  # it would repack its weights in the first validation
-        key = self._keys[f"{path}.weight"]
+        key = self._key(f"{path}.weight")
         scales = {other: self._files.read(other) for other in self._files.file_of if other.startswith(f"{key}.")}
         if scales:
             layer.weight = bnb.Params4bit.from_prequantized(self._files.read(key), scales, device="cpu", module=layer)

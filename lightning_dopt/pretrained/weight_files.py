@@ -43,6 +43,8 @@ class _File(NamedTuple):
 class WeightFiles:
     """The safetensors files of a model. They are read, not mapped: a mapped file counts whole against limits on memory.
 
+    The reader of ``safetensors`` 0.8 maps a file to open it, also with ``backend="pread"``, and reads a whole tensor for a slice.
+
     Args:
         name: On the hub, or a folder.
 

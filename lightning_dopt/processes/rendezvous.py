@@ -39,6 +39,13 @@ addresses: dict[int, str] = {}
 """The address of each rank of the default process group; empty if they are on one machine."""
 
 
+def own_pace() -> str:
+    """Name the way in which machines keep their own speeds and amounts of data, for an advice."""
+    if os.environ.get(LAUNCHER_FOLDER):
+        return 'strategy="slow_link" with a new --dir, and without --lockstep'
+    return f'strategy="slow_link" with {HOST_AND_JOIN}'
+
+
 @dataclass(frozen=True)
 class Place:
     """This rank, and where the ranks find each other."""

@@ -95,5 +95,5 @@ def describe(ranks: Sequence[tuple[str, float]]) -> str:
     return (
         f"{rendezvous.named([slow], fast, len(ranks))} computes a step in {most:.2f} s, and rank {fast} in {least:.2f} s. "
         f"All wait for the slowest, so this run trains on {gain:.2f} times the batches per second of the machine of rank "
-        f"{fast} alone. To let each machine keep its own speed, run {rendezvous.HOST_AND_JOIN}"
+        f"{fast} alone. To let each machine keep its own speed, use {rendezvous.own_pace()}"
     )

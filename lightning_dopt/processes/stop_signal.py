@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import signal
 import threading
 import time
@@ -19,14 +18,17 @@ PATIENCE = 10.0
 """Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
 LATE_BATCHES = 12
 """Batches that a rank still trains after the signal, however long they take, where ranks need two syncs to agree."""
+_TRIES = 2
+"""The same for other ranks. Their request may travel with one sync, and be answered before the next."""
 INTERRUPT_PATIENCE = 5.0
-"""Seconds from Ctrl-C until a rank stops on its own."""
+"""The same as :data:`PATIENCE`, for Ctrl-C."""
 STOP_EARLY = 2.0
 """Seconds from SIGTERM until ranks synchronize for it between two syncs of the plan."""
 REQUEUE_PATIENCE = 20.0
 """Seconds from SLURM's warning, usually 60 to 120 s before the end, until ranks synchronize for it between two syncs."""
 ONCE = 60.0
 """Seconds after a save for a requeue during which a late warning of this rank counts as the same one."""
+INTERRUPTED = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
 TERMINATED = "SIGTERM received: training stops within a few steps, and saves first if it can."
 
 
@@ -39,7 +41,7 @@ class StopSignal:
     --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
 
     If the next sync takes longer than :data:`STOP_EARLY` or :data:`REQUEUE_PATIENCE`, ranks do this between two local steps.
-    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after SIGTERM, but only after it has tried to
+    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after the signal, but only after it has tried to
     agree: a long step or validation must not cost the checkpoint.
 
     With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
@@ -81,7 +83,6 @@ class StopSignal:
         self._tries = 0
         self._pending: Callable[[], bool] | None = None
         self._is_agreed_step: Callable[[], bool] | None = None
-        self._timer: threading.Timer | None = None
 
         self._undo_sigterm = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
@@ -89,7 +90,7 @@ class StopSignal:
         has_custom_handler = signal.getsignal(signal.SIGINT) is not signal.default_int_handler
         if trainer.world_size > 1 and may_set_handler and not has_custom_handler:
             signal.signal(signal.SIGINT, self._on_interrupt)
-            lines[signal.SIGINT] = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
+            lines[signal.SIGINT] = INTERRUPTED
         if trainer.local_rank != 0:
             # One rank of each machine prints.
             lines = {}
@@ -114,8 +115,6 @@ class StopSignal:
         self._acknowledgment.close()
         self._undo_sigterm()
         self._undo_requeue()
-        if self._timer is not None:
-            self._timer.cancel()
         _private.forget_handler(self.trainer, signal.SIGINT, self._on_interrupt, signal.default_int_handler)
         if signal.getsignal(signal.SIGINT) == self._on_interrupt:
             signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -155,11 +154,6 @@ class StopSignal:
         self._interrupted = True
         self._signaled_at = time.monotonic()
         self._acknowledgment.tell(signum)
-        if self._timer is None:
-            # A second Ctrl-C, in case ranks cannot agree.
-            self._timer = threading.Timer(INTERRUPT_PATIENCE, _thread.interrupt_main)
-            self._timer.daemon = True
-            self._timer.start()
 
     def _on_signal(self, signum: int, frame: object) -> None:
         if self._signaled_at is not None:
@@ -189,20 +183,21 @@ class StopSignal:
         else:
             stop = self._agree_between_syncs()
         self.agreed = stop
-        if stop and self._interrupted:
+        if not (stop or self._gives_up()):
+            return
+        if self._interrupted:
             raise KeyboardInterrupt
-        if stop or self._gives_up():
-            _private.received_sigterm(self.trainer)
-            raise SIGTERMException
+        _private.received_sigterm(self.trainer)
+        raise SIGTERMException
 
     def _gives_up(self) -> bool:
-        """Whether this rank stops alone, after another try to agree on SIGTERM."""
-        if self._signaled_at is None or self._interrupted or self._is_agreed_step is not None:
+        """Whether this rank stops alone, after another try to agree."""
+        if self._signaled_at is None or self._is_agreed_step is not None:
             return False
         self._tries += 1
-        if self.late and self._tries <= LATE_BATCHES:
+        if self._tries <= (LATE_BATCHES if self.late else _TRIES):
             return False
-        return time.monotonic() - self._signaled_at > PATIENCE
+        return time.monotonic() - self._signaled_at > (INTERRUPT_PATIENCE if self._interrupted else PATIENCE)
 
     def _agree_at_sync(self) -> bool:
         """Exchange before a step with a sync, and return whether all ranks stop."""

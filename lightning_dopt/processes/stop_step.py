@@ -10,7 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lightning_dopt.comm import SyncError, contributors, plain
+from lightning_dopt.comm import SyncError, contributors, limits, plain
 
 
 def store_of_run() -> Any:
@@ -79,9 +79,9 @@ class StepAgreement:
 
     def _largest_offer(self) -> int:
         keys = [f"stop/{rank}" for rank in range(self._size)]
-        deadline = time.monotonic() + self._patience
+        began = time.monotonic()
         while not self._store.check(keys):  # a blocking read would keep other threads from the store
-            if time.monotonic() > deadline:
+            if limits.idle_since(began) > self._patience:
                 raise SyncError(
                     f"rank {self._rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
                 )

@@ -354,9 +354,7 @@ class Watch:
             ranks = ", ".join(map(str, ended))
             last = min(ended.values())
             line = f"rank {self.rank} waits in step {now}, but rank(s) {ranks} had no more batches after {last} steps"
-            line = (
-                f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.HOST_AND_JOIN}"
-            )
+            line = f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.own_pace()}"
             self._notes.write("failed", f"{now}|{line}")
             with contextlib.suppress(Exception):
                 print(line, file=sys.stderr, flush=True)

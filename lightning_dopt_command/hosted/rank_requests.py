@@ -80,6 +80,8 @@ async def _answer(ranks: FixedRanks, name: str, arguments: dict[str, Any]) -> An
             ranks.streams.announced.discard(arguments["port"])
         case "forward":
             return ranks.streams.forward(**arguments)
+        case "carried":
+            return ranks.streams.carried
         case "failure":
             ranks.note_failure(**arguments)
         case "reading":

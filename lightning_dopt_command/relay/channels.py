@@ -25,6 +25,8 @@ _RECEIPT_SECONDS = 0.1
 """Time for which a receipt waits for a message to travel with."""
 _UNSENT = 4
 """Messages that wait for the link. With few, a short message of one connection need not wait for a long one of another."""
+_BULK = 1024
+"""Bytes from which a message counts as a part of a transfer. The requests of ranks that only wait are shorter."""
 _PLAIN, _SEALED = b"\0", b"\1"
 _NONCE = 12
 
@@ -34,6 +36,8 @@ class Channel:
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self._wake = wake
+        self.carried = 0
+        """The parts of transfers that have arrived, in both directions."""
         self._kept: deque[bytes] = deque()
         self._kept_bytes = 0
         self._confirmed = 0
@@ -113,6 +117,7 @@ class Channel:
         """Take the contents of a frame. A message out of order is dropped, since it will be repeated."""
         kind, number, used = _HEAD.unpack_from(body)
         while self._kept and self._confirmed < used:
+            self.carried += len(self._kept[0]) >= _BULK
             self._kept_bytes -= _cost(self._kept.popleft())
             self._confirmed += 1
         if kind == _REPEAT:
@@ -123,6 +128,7 @@ class Channel:
         self._has_room.set()
         if kind == _MESSAGE and number == self._received and self._inbox_bytes < messages.WINDOW:
             message = body[_HEAD.size :]
+            self.carried += len(message) >= _BULK
             self._received += 1
             self._inbox_bytes += _cost(message)
             self._inbox.put_nowait(message)

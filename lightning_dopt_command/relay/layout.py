@@ -7,6 +7,7 @@
     ranks/readings.jsonl            this machine's own readings of its last fit
     ranks/fit-<n>/last.ckpt         on the first machine: the last complete checkpoint of the n-th fit
     ranks/fit-<n>/last.ckpt.replicas/   the files of this machine's ranks
+    ranks/fit-<n>/home              in place of these two: the folder of a recipe, which has them
     ranks/fit-<n>/model.ckpt        on the other machines: the final model, if they have all of it
     ranks/machines.json             at the host: the names of the machines, by number
     objects/ranks/<n>/<start>/      at the host: the readings of a machine
@@ -25,11 +26,18 @@ RANKS = "ranks"
 LOCKSTEP = "lockstep"
 MACHINES = f"{RANKS}/machines.json"
 LAST, MODEL = "last.ckpt", "model.ckpt"
+HOME = "home"
 
 
 def fit_folder(folder: Path, fit: int) -> Path:
     """Return the folder for the checkpoint of a fit, counted from 1."""
     return folder / RANKS / f"fit-{fit}"
+
+
+def _home_of(fit: Path) -> Path:
+    """The note is relative, so that a working folder can be moved as a whole."""
+    note = fit / HOME
+    return fit / note.read_text(encoding="utf-8") if note.is_file() else fit
 
 
 def checkpoint_of(address: str) -> str:
@@ -46,9 +54,10 @@ def checkpoint_of(address: str) -> str:
         fit = 1
         while fit_folder(folder, fit + 1).is_dir():
             fit += 1
-    for name in (LAST, MODEL):
-        if (fit_folder(folder, fit) / name).is_file():
-            return str(fit_folder(folder, fit) / name)
+    own = fit_folder(folder, fit)
+    for path in (own / LAST, _home_of(own) / LAST, own / MODEL):
+        if path.is_file():
+            return str(path)
     if not fit_folder(folder, 1).is_dir() and places.own_copy(folder) is not None:
         return address
     raise RefusalError(

@@ -58,6 +58,11 @@ class Streams:
         for machine in channels.to:
             self.tasks.start(self._deliver(machine))
 
+    @property
+    def carried(self) -> int:
+        """A count that grows while a transfer from or to this machine makes progress."""
+        return sum(channel.carried for channel in self._channels.to.values())
+
     def is_flushed(self, machine: int) -> bool:
         """Return whether the ranks' connections to a machine have ended, and their last bytes have arrived."""
         of_ranks = self._writers.keys() - self._to_store

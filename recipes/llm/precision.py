@@ -26,20 +26,24 @@ class Bfloat16:
 
     def choose(self, trainer: Any) -> None:
         """Decide at the start of a fit."""
+        self._device_type = self._device_type_under(trainer)
+        if self._device_type is not None:
+            rank_zero_info("Using bfloat16 mixed precision; --model.bf16 false turns it off")
+
+    def _device_type_under(self, trainer: Any) -> str | None:
         device = trainer.strategy.root_device
         is_used = self.wanted
         if is_used is None:
             is_used = supports_bfloat16(device) and not _needs_float32(trainer)
-        self._device_type = None
-        if is_used and trainer.precision == "32-true":
-            self._device_type = device.type
-            rank_zero_info("Using bfloat16 mixed precision; --model.bf16 false turns it off")
+        return device.type if is_used and trainer.precision == "32-true" else None
 
     def autocast(self) -> AbstractContextManager[Any]:
         """Return the context for a forward pass."""
-        if self._device_type is None:
-            return nullcontext()
-        return torch.autocast(self._device_type, torch.bfloat16)
+        return _autocast(self._device_type)
+
+    def autocast_under(self, trainer: Any) -> AbstractContextManager[Any]:
+        """Return the same before the fit has begun."""
+        return _autocast(self._device_type_under(trainer))
 
     def save(self, checkpoint: dict[str, Any]) -> None:
         """Note the option in a checkpoint."""
@@ -49,6 +53,10 @@ class Bfloat16:
         """Let a run continue as it began, unless the user has chosen."""
         if self.wanted is None:
             self.wanted = checkpoint.get(_KEY, False)
+
+
+def _autocast(device_type: str | None) -> AbstractContextManager[Any]:
+    return nullcontext() if device_type is None else torch.autocast(device_type, torch.bfloat16)
 
 
 def supports_bfloat16(device: torch.device) -> bool:

@@ -207,6 +207,13 @@ def test_machines_that_differ_are_refused(machines, name, variables, line):
 class TestMockGpu:
     pytestmark = device_tools.MARKS
 
+    def test_shards_are_saved_by_operations_that_gloo_has_for_a_gpu(self, machines):
+        job = {"strategies": ["sharded"], "accelerator": "far", "steps": 2}
+        host = machines.host(2, job, "--restarts", "0", python=sys.executable)
+        results_of([host, machines.join("b", job, "--restarts", "0", python=sys.executable)])
+        saved = torch.load(host.folder / "dopt_run/ranks/fit-1/last.ckpt", weights_only=False, map_location="cpu")
+        assert saved["state_dict"]["model.0.0.weight"].shape == (24, 24)
+
     def test_gloo_runs_between_machines_and_nccl_within_one(self, machines):
         job = {"strategies": ["diloco", "flexdemo"], "accelerator": "far", "devices": 2, "backends": True}
         # The device must be there before the first backward pass of a process, so these are no forks.

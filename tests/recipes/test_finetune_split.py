@@ -8,7 +8,7 @@ import multiprocessing
 import os
 import re
 import shutil
-from contextlib import redirect_stdout
+from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -190,7 +190,7 @@ def test_the_cut_follows_memory_and_speed(chats: str, tmp_path: Path, monkeypatc
 
         assert first_of_rank_1((1, 1), (1, 1)) in (5, 6)
         assert first_of_rank_1((5, 1), (1, 1)) in (10, 11)
-        assert first_of_rank_1((5, 1), (0.0008, 1)) == 1
+        assert first_of_rank_1((5, 1), (0.0005, 1)) == 1
 
     on_ranks(job)
 
@@ -303,3 +303,93 @@ def test_one_machine_names_the_split_if_the_model_does_not_fit(chats: str, tmp_p
     Path("job/memory.max").write_text("11000\n")
     with pytest.raises(ValueError, match=r"need 54.02 kB, and 10 kB of memory are free; .*llm/finetune_split"):
         CausalLM(name)
+
+
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+
+
+@pytest.mark.parametrize(
+    ("kind", "sizes"), [("smollm3", {}), ("qwen3_moe", EXPERTS), ("granite", {"logits_scaling": 2})]
+)
+def test_an_unknown_family_is_cut_as_llama_with_the_weights_that_transformers_loads(
+    kind, sizes, chats, tmp_path
+) -> None:
+    model = {"lora": 2, "lora_targets": ["q_proj", "v_proj"]}
+    assert_equals_one_machine(save(tmp_path / "model", kind, **sizes), chats, model)
+
+
+def test_a_family_that_passes_more_than_the_hidden_state_is_refused(tmp_path: Path, monkeypatch) -> None:
+    name = save(tmp_path / "model", "olmo2")
+    body = type(decoder("olmo2").model)
+    forward = body.forward
+
+    def with_skip_connection(self, *args, **options):
+        seen = []
+        first = self.layers[0].register_forward_hook(lambda *values: seen.append(values[-1]))
+        last = self.norm.register_forward_pre_hook(lambda _, inputs: inputs[0] * seen[0])
+        with first, last:
+            return forward(self, *args, **options)
+
+    monkeypatch.setattr(body, "forward", with_skip_connection)
+    with pytest.raises(ValueError, match=r"Olmo2ForCausalLM.*register_family"):
+        CausalLM(name, split=True)
+
+
+@pytest.mark.parametrize(("kind", "changes"), [("llama", {}), ("gpt2", {"attn_pdrop": 0.1})])
+def test_short_rows_tell_what_a_block_keeps_of_long_ones(kind: str, changes: dict) -> None:
+    from lightning_dopt.recipes.llm.finetune.activations import Activations
+
+    from lightning_dopt.strategies.pipeline.runtime.families import family_of
+
+    model = decoder(kind, max_position_embeddings=512, use_cache=False, **changes).train()
+    family = family_of(model)
+    planned = Activations(model, family, torch.device("cpu"), nullcontext).of_block(1, 2, 512)
+    saved = {}
+    hooks = torch.autograd.graph.saved_tensors_hooks(
+        lambda tensor: saved.setdefault(tensor.untyped_storage().data_ptr(), tensor).detach(), lambda tensor: tensor
+    )
+    block = model.get_submodule(family.blocks)[1]
+    block.register_forward_pre_hook(lambda *_: hooks.__enter__())
+    block.register_forward_hook(lambda *_: hooks.__exit__())
+    model(torch.ones(2, 512, dtype=torch.int64))
+    assert planned == pytest.approx(sum(tensor.untyped_storage().nbytes() for tensor in saved.values()), rel=0.05)
+
+
+def test_bfloat16_equals_one_machine(chats: str, tmp_path: Path) -> None:
+    name = save(tmp_path / "model")
+    exact, rounded = (
+        losses(finetune(name, chats, model={"lora": 2, "bf16": bf16}, max_steps=1))[0] for bf16 in (False, True)
+    )
+    for found in on_ranks(lambda rank: losses(split(name, chats, {"bf16": True}, max_steps=1))[0]):
+        assert abs(found - rounded) < abs(exact - rounded) / 2
+
+
+@pytest.mark.parametrize("lora", [0, 2])
+def test_adapters_outlast_the_disk_of_a_machine(lora: int, chats: str, tmp_path: Path, monkeypatch) -> None:
+    name = save(tmp_path / "model", hidden_size=128)
+    monkeypatch.setattr(own_stages, "FEW_WEIGHTS", 0)
+    nodes = Nodes(tmp_path)
+    options = {"ranks": 1, "num_nodes": 2, "max_steps": 3, "ckpt_path": "last"}
+
+    class Start(Callback):
+        def on_train_start(self, trainer, module) -> None:
+            self.step, self.weights = trainer.global_step, {name: p.clone() for name, p in held(module).items()}
+
+    def job(rank):
+        os.chdir(nodes.place)
+        split(name, chats, {"lora": lora}, MIDDLE, callbacks=[KeepStep2(), LastCheckpoint("run", 2)], **options)
+        kept = Start()
+        shutil.copytree("killed", "copy")
+        split(name, chats, {"lora": lora}, callbacks=[kept, LastCheckpoint("copy")], **options)
+        if rank:
+            shutil.rmtree("killed")
+        with pytest.raises(FileNotFoundError, match=r"move \S+last\.ckpt\.replicas away"):
+            split(name, chats, {"lora": lora}, callbacks=[LastCheckpoint("killed")], **options)
+        shutil.rmtree("killed/last.ckpt.replicas", ignore_errors=True)
+        lost = Start()
+        with nullcontext() if lora else pytest.raises(ValueError, match="restore it"):
+            split(name, chats, {"lora": lora}, callbacks=[lost, LastCheckpoint("killed")], **options)
+            assert lost.step == 2
+            torch.testing.assert_close(lost.weights, kept.weights, rtol=0, atol=0)
+
+    nodes.run(job)

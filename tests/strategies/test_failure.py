@@ -203,8 +203,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stop_signal, "INTERRUPT_PATIENCE", SOON)
+def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path) -> None:
     job = fit(
         slow_until(tmp_path / "signaled"), plans.local_sgd(4), 2, callbacks=[OnExceptionCheckpoint(str(tmp_path))]
     )

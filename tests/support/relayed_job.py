@@ -6,6 +6,9 @@ import os
 import subprocess
 import sys
 import time
+import warnings
+from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 import psutil
@@ -19,11 +22,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
-from lightning_dopt.processes import pauses, save_times
+from lightning_dopt.processes import pauses, save_times, stop_signal
 from lightning_dopt_command.relay import client
 
 given = {"steps": 6, "nodes": 1, "devices": 1, "accelerator": "cpu", "lr": 0.05} | json.loads(sys.argv[1])
 result = {}
+warnings.showwarning = lambda message, *_: print(message, flush=True)  # a fork inherits the recorder of pytest
 if given["accelerator"] == "far":
     import tests.support.pretended_gpu  # noqa: F401
     from tests.support import forked
@@ -33,6 +37,11 @@ if "faults" in given:
     # The run saves as often as it can, and looks for `dopt stop` after each step.
     pauses.SHORTEST = save_times.USUAL = pauses._LOOK_SECONDS = 0.0
     save_times.COST = 1e9
+if given.get("impatient"):
+    # Only a signal makes the run save, and any step takes longer than a rank's patience after Ctrl-C.
+    pauses.SHORTEST = save_times.USUAL = 1e6
+    save_times.SaveTimes.is_due = False
+    stop_signal.INTERRUPT_PATIENCE = stop_signal.STOP_EARLY = 0.0
 
 
 def network():
@@ -40,19 +49,31 @@ def network():
 
 
 def loader():
-    inputs = torch.randn(120, 24)
+    inputs = torch.randn(given.get("samples", 120), 24)
     return DataLoader(TensorDataset(inputs, inputs.roll(1, 1).tanh()), 12, shuffle=True)
+
+
+@dataclass
+class Settings:
+    width: int
 
 
 class Regression(LightningModule):
     def __init__(self):
         super().__init__()
+        self.save_hyperparameters({"settings": {"width": given.get("width", 24)}, "seed": given.get("seed", 0)})
         self.model = network()
 
     def training_step(self, batch):
         return nn.functional.mse_loss(self.model(batch[0]), batch[1])
 
     def configure_optimizers(self):
+        if "zero" in given:
+            from torch.distributed.optim import ZeroRedundancyOptimizer
+
+            note = nn.Tanh() if given["zero"] == "object" and self.global_rank else None
+            group = {"params": list(self.parameters()), "note": note}
+            return ZeroRedundancyOptimizer([group], torch.optim.SGD, lr=given["lr"], momentum=0.5)
         is_plain = isinstance(self.trainer.strategy, dopt.ZerothOrderStrategy)
         return torch.optim.SGD(self.parameters(), given["lr"], momentum=0.0 if is_plain else 0.5)
 
@@ -113,6 +134,7 @@ def fit(name):
         module, data = TwoLevels(), {"lower": data, "upper": loader()}
     made = {
         "powersgd": lambda: dopt.ReplicaStrategy(dopt.plans.powersgd(2)),
+        "gradients": lambda: dopt.ReplicaStrategy(dopt.Sync(what="gradients")),
         "tolerant": lambda: dopt.GossipStrategy(on_lost_peer="continue"),
         "nccl": lambda: dopt.GossipStrategy(process_group_backend="nccl"),
         "diloco": lambda: dopt.ReplicaStrategy(dopt.plans.diloco(3, within=given["devices"])),
@@ -134,6 +156,7 @@ def fit(name):
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
+        **given.get("trainer", {}),
     ).fit(module, data)
     return module
 
@@ -141,6 +164,22 @@ def fit(name):
 class Validated(Regression):
     def validation_step(self, batch):
         self.log("val_loss", self.training_step(batch), sync_dist=True)
+
+
+class Overfitting(Regression):
+    def validation_step(self, batch):
+        self.log("val_loss", 1.0 + abs(self.current_epoch - 1), sync_dist=True)
+
+
+def overfit(name):
+    """The logger takes a new folder at each start, in which Lightning would forget the best checkpoint."""
+    module, saver = Overfitting(), ModelCheckpoint(monitor="val_loss")
+    module.hparams.settings = Settings(24)  # Lightning's loader refuses such a class
+    options = {"devices": 1, "logger": CSVLogger("."), "enable_progress_bar": False, "max_epochs": 5}
+    trainer = Trainer(strategy=name.split()[-1], accelerator="cpu", callbacks=[Observer(name), saver], **options)
+    trainer.fit(module, loader(), loader())
+    result[f"best of {name}"] = float(saver.best_model_score)
+    return module
 
 
 def usual_fit(name):
@@ -198,6 +237,24 @@ def transformers_loop(name):
     return trainer.model
 
 
+def long_transfer(name):
+    """Rank 1 sends to rank 0 for longer than the timeout, while rank 2 only waits. Then rank 0 waits in vain."""
+    model = network()
+    timeout = timedelta(seconds=given["timeout"])
+    with dopt.attach(model, torch.optim.SGD(model.parameters(), 0.1), "gossip", timeout=timeout) as run:
+        began = time.monotonic()
+        if run.global_rank < 2:
+            transfer = dist.send if run.global_rank else dist.recv
+            transfer(torch.zeros(given["bytes"], dtype=torch.uint8), 1 - run.global_rank)
+        dist.barrier()
+        result["seconds"] = time.monotonic() - began
+    try:
+        dist.recv(torch.zeros(1), (dist.get_rank() + 1) % 3)
+    except RuntimeError as error:
+        result["error"] = str(error)
+    return model
+
+
 def inspect_process():
     result["listens"] = sorted({c.laddr.ip for c in psutil.Process().net_connections() if c.status == "LISTEN"})
     result["gathered"] = [None] * dist.get_world_size()
@@ -213,6 +270,7 @@ def inspect_process():
 
 
 LOOPS = {"attach": plain_loop, "fabric": fabric_loop, "usual": usual_fit, "transformers": transformers_loop}
+LOOPS |= {"long transfer": long_transfer, "overfit gossip": overfit, "overfit pipeline": overfit}
 for name in given["strategies"]:
     torch.manual_seed(0)
     trained = LOOPS.get(name, fit)(name)

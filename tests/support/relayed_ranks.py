@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import runpy
 import subprocess
@@ -73,6 +74,17 @@ class Machines:
     def join(self, name, job, *words, **options):
         return self.launch(name, ["join", self.folder / "a/dopt_run/invitation", *words], job, **options)
 
+    def recipe(self, *commands):
+        """Start a host and a joining machine, with the words of a ``dopt`` command for each."""
+        listen = ["--port", self.port, "--bind", "127.0.0.1", "--machines", 2]
+        launchers = {"a": ["host", *listen], "b": ["join", self.folder / "a/dopt_run/invitation"]}
+        started = []
+        for (name, words), command in zip(launchers.items(), commands, strict=True):
+            dopt = [sys.executable, "-m", "lightning_dopt_command", *command.split()]
+            started.append(self.start(name, [__file__, *words, "--name", name, "--restarts", "0", "--", *dopt], {}))
+            started[0].says("dopt join dopt1")
+        return started
+
     def over_plain_gloo(self, count, job):
         """Return the results of the same job without launchers."""
         meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(count)}
@@ -96,7 +108,7 @@ def machines(tmp_path):
 
 
 @contextmanager
-def bad_link(port, reset_every, **target):
+def bad_link(port, reset_every=math.inf, **target):
     """Yield a way to a port that resets all its connections after so many bytes."""
     loop = asyncio.new_event_loop()
     link = loop.run_until_complete(Relay(port, **target).__aenter__())

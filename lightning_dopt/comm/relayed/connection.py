@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch
@@ -15,6 +14,7 @@ import torch.distributed as dist
 
 from lightning_dopt.comm import groups
 from lightning_dopt.comm.relayed import _private_gloo, _private_torch
+from lightning_dopt.comm.relayed.progress import ProgressWatcher
 from lightning_dopt.comm.relayed.stores import LauncherStore, RelayedStore
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.relay import client
@@ -69,7 +69,7 @@ def connect(
         local_rank: This rank within its machine.
         local_size: The ranks of this machine.
         device: This rank's device.
-        timeout: How long ranks wait for each other, once all machines are there.
+        timeout: How long ranks wait for each other without progress, once all machines are there.
 
     Raises:
         ValueError: the machines differ, or this torch cannot be relayed.
@@ -89,9 +89,23 @@ def connect(
     _compare_machines(shared, names, machine, f"{owner} on {local_size} device(s)")
     relayed = RelayedStore(shared, LauncherStore(shared.prefix, timeout, is_shared=False), machine.number)
     _stores.append(relayed)
-    dist.init_process_group("gloo", store=relayed, rank=rank, world_size=machine.count * local_size, timeout=timeout)
-    relayed.withdraw_ports()
-    _private_torch.around_new_groups(partial(_backend, device, local_size), relayed.withdraw_ports)
+    watcher = ProgressWatcher(LauncherStore(f"{shared.prefix}progress/", None), timeout)
+
+    def choose(ranks: Sequence[int] | None, wanted: timedelta | None, backend: Any) -> tuple[timedelta | None, Any]:
+        backend = _backend(device, local_size, ranks, backend)
+        return watcher.timeout_of_gloo(wanted) if backend in (None, "gloo") else wanted, backend
+
+    def connected(group: Any) -> None:
+        relayed.withdraw_ports()
+        if isinstance(group, dist.ProcessGroup):  # a rank outside the group gets a placeholder
+            watcher.add_group(group)
+
+    size = machine.count * local_size
+    dist.init_process_group("gloo", store=relayed, rank=rank, world_size=size, timeout=watcher.timeout_of_gloo(timeout))
+    connected(dist.group.WORLD)
+    _private_torch.around_new_groups(choose, connected)
+    _private_torch.around_waits(watcher.waiting)
+    _private_torch.gather_without_coalescing(device)
 
 
 def _set_variables(machine: Machine, local_size: int) -> None:

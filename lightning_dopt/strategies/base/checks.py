@@ -33,7 +33,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes.rendezvous import HOST_AND_JOIN, LAUNCHER_FOLDER
+from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER, own_pace
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.sync.schedules import QSR
 
@@ -131,7 +131,7 @@ def refuse_unequal_loaders(batches: float) -> None:
     if len(set(all_batches)) > 1:
         raise RefusalError(
             f"ranks have unequal numbers of training batches, {all_batches}: ranks with more would wait for ever. "
-            f"Set limit_train_batches={min(all_batches)} on all ranks, or train on all the data with {HOST_AND_JOIN}"
+            f"Set limit_train_batches={min(all_batches)} on all ranks, or train on all the data with {own_pace()}"
         )
 
 

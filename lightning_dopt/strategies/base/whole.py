@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patch, patched
-from lightning_dopt.comm import SyncError, outside, plain
+from lightning_dopt.comm import SyncError, limits, outside, plain
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests
@@ -199,7 +199,7 @@ def wait_for_all(what: str, timeout: timedelta, group: dist.ProcessGroup | None 
         if not late:
             return
         line = f"{what} on rank {rank} waits for rank(s) {', '.join(map(str, late))}: all ranks must call it"
-        if waited > timeout.total_seconds():
+        if limits.idle_since(began) > timeout.total_seconds():
             store.add(keys[rank], -1)  # so that a later call is not taken for this one
             raise SyncError(line)
         if waited > PATIENCE and not told:

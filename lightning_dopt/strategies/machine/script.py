@@ -63,16 +63,31 @@ def describe(
     }
     if not key:
         return description
-    return description | {"hyperparameters": _hidden(module, key), "data": _hidden(datamodule, key)}
+    description["hyperparameters"] = hidden(hyperparameters(module), key)
+    description["data"] = hidden(hyperparameters(datamodule), key)
+    return description
 
 
-def _hidden(owner: object, key: str) -> dict[str, str]:
+def hidden(values: Mapping[str, Any], key: str) -> dict[str, str]:
+    """Return plain values as text, without paths, and with hashes in place of texts."""
     described = {}
-    for name, value in hyperparameters(owner).items():
+    for name, value in values.items():
         has_text = any(isinstance(part, str) for part in (value if isinstance(value, list) else [value]))
         if not _is_path(value):
             described[name] = f"{_HIDDEN}{keyed_hash(key, (name, value))}" if has_text else _as_text(value)
     return described
+
+
+def is_hidden(text: str) -> bool:
+    """Return whether a described value is a hash."""
+    return text.startswith(_HIDDEN)
+
+
+def learning_rates(optimizers: Sequence[Optimizer]) -> str:
+    """Return the distinct learning rates with which optimizers were made."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    rates = [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
+    return ", ".join(f"{rate:g}" for rate in dict.fromkeys(rates))
 
 
 def of_module(module: nn.Module) -> Description:
@@ -93,27 +108,29 @@ def changed_settings(run: Description, own: Description, with_data: bool) -> lis
     return [
         f"{label} {name} {_difference(own[kind][name], run[kind][name])}"
         for kind, label in labels.items()
-        for name in _differing(run[kind], own[kind])
-        if kind == "optimizer" or not _may_differ(name)
+        for name in differing(run[kind], own[kind])
+        if kind == "optimizer" or not may_differ(name)
     ]
 
 
 def changed_as_usual(run: Description, own: Description) -> list[str]:
     """Name the module's hyperparameters that differ, and that by their names only seem to describe a machine or a start."""
-    return list(filter(_may_differ, _differing(run["hyperparameters"], own["hyperparameters"])))
+    return list(filter(may_differ, differing(run["hyperparameters"], own["hyperparameters"])))
 
 
-def _differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
+def differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
+    """Name the entries that both have, with different values."""
     return [name for name, value in own.items() if run.get(name, value) != value]
 
 
 def _difference(own: str, run: str) -> str:
-    if own.startswith(_HIDDEN) or run.startswith(_HIDDEN):
+    if is_hidden(own) or is_hidden(run):
         return "differs from the run's"
     return f"is {own} here and {run} in the run"
 
 
-def _may_differ(name: str) -> bool:
+def may_differ(name: str) -> bool:
+    """Return whether a hyperparameter seems to describe a machine or a start."""
     return any(map(_MAY_DIFFER.search, name.split(".")))
 
 
@@ -143,7 +160,7 @@ def plain_values(configuration: object) -> dict[str, Any]:
 def _shared_hyperparameters(owner: object) -> dict[str, str]:
     shared = {}
     for name, value in hyperparameters(owner).items():
-        if not _may_differ(name) and not _is_path(value):
+        if not may_differ(name) and not _is_path(value):
             shared[name] = _as_text(value)
     return shared
 

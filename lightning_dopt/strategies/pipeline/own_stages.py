@@ -16,12 +16,13 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.checkpoints.rank_reader import Main
 from lightning_dopt.checkpoints.resume import ordinary
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import TrainerFn
+from lightning_dopt.lightning import TrainerFn, rank_zero_warn
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.checkpoints import KEY, PipelineCheckpoints, State
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
@@ -158,15 +159,32 @@ class OwnStageCheckpoints(PipelineCheckpoints):
                     "a new run with another --name"
                 )
             return self._load_found(found, path)
-        found.state = None  # it may hold the weights of all stages
+        # It may hold the weights of all stages.
+        found.state, found.released = None, found.state is not None
         mine, absent = s.store.read_own(found, str(pointer["ranks"]))
         if mine is None:
-            raise RefusalError(f"{path}.replicas lacks the file of rank {absent[0]}, which has its layers; restore it")
+            return self._load_weights_alone(found, path, absent[0])
         checkpoint: State = mine.pop("checkpoint")
         if fitting:
             self._restored = {**mine, "written_by": pointer["pipeline"], "path": path}
             self.resume.load_state(mine["resume"], checkpoint)
         return checkpoint
+
+    def _load_weights_alone(self, found: Main, path: Any, absent: int) -> State:
+        """Continue from the main file after the loss of a rank's file, if it has all trained weights. Collective."""
+        has_weights = self.strategy.gather(found.state is not None and "state_dict" in found.state)
+        if not any(has_weights.values()):
+            raise RefusalError(
+                f"{path}.replicas lacks the file of rank {absent}, which has its layers; restore it, or start a new run "
+                "with another --name"
+            )
+        rank_zero_warn(
+            f"{path}.replicas lacks the file of rank {absent}: the weights are restored; the optimizer states and the position "
+            "within the epoch start again"
+        )
+        main = self.strategy.store.whole(found)
+        del main[KEY], main[IN_RANK_FILES]
+        return main | {"optimizer_states": []}
 
     @override
     def _pointer(self, tag: str) -> State:

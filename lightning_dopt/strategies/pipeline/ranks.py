@@ -154,7 +154,9 @@ class PipelineRanks(Collectives):
     @property
     @override
     def _stopped_together(self) -> bool:
-        return isinstance(sys.exc_info()[1], SIGTERMException)
+        # Lightning itself stops a single rank.
+        is_alone = self.world_size == 1 and isinstance(sys.exc_info()[1], SIGTERMException)
+        return is_alone or super()._stopped_together
 
     @property
     @override

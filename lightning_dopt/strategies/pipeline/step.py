@@ -135,7 +135,8 @@ class StagedStep:
         self.logs.begin(batch)
         self.shares.begin(batch)
         began, waited = time.perf_counter(), self.pipeline.ledger.stall_s
-        value = self.pipeline.step(batch, fresh, number_of(batch, self.samples))
+        with patched(self.pipeline.runners[0], network_context=self.replay.autocast):
+            value = self.pipeline.step(batch, fresh, number_of(batch, self.samples))
         if not isinstance(self.pipeline, TorchPipeline):
             self.idle = (self.pipeline.ledger.stall_s - waited) / (time.perf_counter() - began)
         gradients = take_gradients(own, held)

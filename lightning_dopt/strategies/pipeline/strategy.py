@@ -330,6 +330,9 @@ class PipelineStrategy(PipelineEvaluation):
             replicas = self.replicas
             syncs_next, late = (lambda: replicas.engine.waits_for_all()), self.replicas.engine.plan.overlaps
         self._signal = StopSignal(trainer, syncs_next, self._reduce_stop, late)
+        if self.replicas is not None and self._watch is not None:  # their next sync may be far away
+            with self._name_failed_rank("comparison of options"):
+                self._signal.agree_through_store(self._watch, lambda: self._step)
 
     # ------------------------------------------------------------------ the step
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from lightning_dopt.comm import SyncError
-from lightning_dopt.processes.rendezvous import HOST_AND_JOIN
+from lightning_dopt.processes.rendezvous import own_pace
 
 
 class Place(IntEnum):
@@ -58,5 +58,5 @@ def refuse_places(places: Sequence[int]) -> None:
         steps = place // _KINDS
         texts.append(f"rank(s) {', '.join(map(str, ranks))} {_WORDS[Place.of(place)]} after {steps} steps")
     raise SyncError(
-        f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {HOST_AND_JOIN}"
+        f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {own_pace()}"
     )

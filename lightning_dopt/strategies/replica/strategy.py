@@ -519,12 +519,12 @@ class ReplicaStrategy(Collectives):
         assert self._signal is not None
         self._signal.late = self.plan.overlaps or self.leave_out > 0
         self._signal.exchange_now = None
-        if not (self.in_step and self.engine.together):
+        if not self.in_step or self.leave_out > 0:
             return
-        if not self._signal.late:
+        if self.engine.together and not self._signal.late:
             self._signal.exchange_now = self._agreement.between_syncs
-        elif self.plan.overlaps and self._watch is not None:
-            # With overlap, the usual agreement would take two rounds.
+        elif self._watch is not None and (self.engine.together or not self.tolerant):
+            # The usual agreement would take two rounds with overlap, and up to 32 between neighbors.
             with self._name_failed_rank("comparison of options"):
                 self._signal.agree_through_store(self._watch, lambda: self._step)
 

@@ -45,6 +45,11 @@ class RestartCheckpoint(Callback):
         """Whether the fit is loading this checkpoint, and has not begun to train."""
         self._step = 0
 
+    @property
+    def own_folder(self) -> Path:
+        """The folder of the checkpoint on this machine."""
+        return self.path.parent
+
     def attach(self, position: int = 0) -> None:
         """Add the callbacks. The first notes the best checkpoint before any hook can crash, and the last saves all hooks' work."""
         self.trainer.callbacks.insert(position, self.best)
@@ -106,6 +111,6 @@ class RestartCheckpoint(Callback):
             return False
         if self.trainer.local_rank == 0:
             with suppress(OSError):  # the next save reports a full disk
-                self.path.parent.mkdir(parents=True, exist_ok=True)
-                atomic.write(self.path.parent / ABOUT, json.dumps(about).encode())
+                self.own_folder.mkdir(parents=True, exist_ok=True)
+                atomic.write(self.own_folder / ABOUT, json.dumps(about).encode())
         return True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
+from pathlib import Path
 from pickle import PicklingError
 from typing import Any
 
@@ -20,6 +21,7 @@ from lightning_dopt.strategies.machine import script
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.restarts.best import BestScores
 from lightning_dopt.strategies.restarts.checkpoint import ABOUT, RestartCheckpoint
+from lightning_dopt_command import atomic
 from lightning_dopt_command.relay import client, layout
 
 _BYTES_PER_SECOND = 2e6
@@ -37,6 +39,7 @@ class RanksRestart(RestartCheckpoint):
     loss = "a restart or an export would be out of date"
     errors = (OSError, PicklingError, AttributeError, TypeError)  # all ranks fail together
     _pauses: pauses.Pauses | None = None
+    _has_other_home = False
 
     def __init__(self, trainer: Any, fit: int) -> None:
         self._folder = layout.fit_folder(client.folder(), fit)
@@ -55,10 +58,26 @@ class RanksRestart(RestartCheckpoint):
             return
         strategy = trainer.strategy
         strategy.store.paths.pin(strategy.broadcast(str(self._folder)), str(self._folder))
+        self._take_home(trainer)
         if not whole_files.keeps_everything(strategy.checkpoint_io):
             rank_zero_warn("with a custom CheckpointIO, a restart resumes only from the script's own ckpt_path")
         if self.works:
             strategy.offer_checkpoint(self._choose)
+
+    def _take_home(self, trainer: Any) -> None:
+        """Save in the place of a recipe's checkpoint, so that its name alone says which run continues. Collective."""
+        homes = [each.dirpath for each in trainer.callbacks if getattr(each, "is_home_of_restarts", False)]
+        # Earlier releases have saved in both places, and the launcher's may be ahead.
+        is_shared = bool(homes) and whole_files.is_local(homes[0]) and not self.path.exists()
+        home = trainer.strategy.broadcast(os.path.abspath(homes[0]) if is_shared else None)
+        if home is not None:
+            self.path = Path(home, layout.LAST)
+            self._has_other_home = True
+
+    @property
+    @override
+    def own_folder(self) -> Path:
+        return Path(self.trainer.strategy.store.paths.here(self.path.parent))
 
     # ------------------------------------------------------------------ resume
 
@@ -67,7 +86,8 @@ class RanksRestart(RestartCheckpoint):
         self._about["ckpt_path"] = str(wanted or "")
         stored = self.stored(found)
         is_same_start = stored is not None and self._about["ckpt_path"] in ("", "last", stored.get("ckpt_path"))
-        if stored == {} or trainer.strategy.broadcast(is_same_start):
+        # Without a note, the recipe has written the file, and its own choice holds.
+        if (stored == {} and not self._has_other_home) or trainer.strategy.broadcast(is_same_start):
             self._stored = stored or dict(self._about)
             if "script" in self._about:  # some strategies restore after on_fit_start
                 self._check_resumed(trainer)
@@ -76,20 +96,19 @@ class RanksRestart(RestartCheckpoint):
             self._warn_of_lost_checkpoint(trainer)
         return found
 
+    @property
+    def _new_run(self) -> str:
+        return "another --name for the recipe" if self._has_other_home else "a new --dir"
+
     def _warn_of_lost_checkpoint(self, trainer: Any) -> None:
-        if any(trainer.strategy.gather((self._folder / ABOUT).exists()).values()):
+        if any(trainer.strategy.gather((self.own_folder / ABOUT).exists()).values()):
             rank_zero_warn(f"{self.path} is missing, so this is a new run; it replaces the files of an earlier one")
 
     @override
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Describe the script, before the checkpoint replaces the settings of its optimizers."""
         own = script.describe(pl_module, trainer.optimizers, trainer.datamodule)
-        rates = [
-            float(group.get("initial_lr", group.get("lr")) or 0)
-            for each in trainer.optimizers
-            for group in each.param_groups
-        ]
-        own["optimizer"]["learning rate"] = ", ".join(f"{rate:g}" for rate in dict.fromkeys(rates))
+        own["optimizer"]["learning rate"] = script.learning_rates(trainer.optimizers)
         self._about["script"] = own
         self._about["limits"] = [trainer.max_steps, trainer.max_epochs]
         if self._stored:
@@ -101,7 +120,7 @@ class RanksRestart(RestartCheckpoint):
         changes = trainer.strategy.broadcast(script.changed_settings(stored, self._about["script"], with_data=True))
         if changes and not trainer.strategy.broadcast(bool(os.environ.get(launcher.ALLOW_CHANGES))):
             raise RefusalError(
-                f"{changes[0]} that {client.folder()} continues; use a new --dir on all machines for a new run, or "
+                f"{changes[0]} that {self.path} continues; use {self._new_run} on all machines for a new run, or "
                 "--allow_changes to continue with the stored optimizer"
             )
         if self._stored.get("has_ended_early") and self._stored.get("limits") == self._about["limits"]:
@@ -111,7 +130,7 @@ class RanksRestart(RestartCheckpoint):
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if not self.is_resuming:
             return
-        rank_zero_info(f"all machines continue from step {checkpoint['global_step']}; a new run needs a new --dir")
+        rank_zero_info(f"all machines continue from step {checkpoint['global_step']}; a new run needs {self._new_run}")
         # The checkpoint has older scores, and may name a file that has been deleted since.
         for key in self.best.restore(trainer, "ranks"):
             checkpoint.get("callbacks", {}).pop(key, None)
@@ -124,6 +143,9 @@ class RanksRestart(RestartCheckpoint):
         if not self.is_resuming:
             self.best.begin_anew(trainer, "ranks")
         self.begin()
+        if self._has_other_home and trainer.is_global_zero:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            atomic.write(self._folder / layout.HOME, os.path.relpath(self.path.parent, self._folder.resolve()).encode())
         if has_tuner(trainer):
             return
         self._pauses = pauses.Pauses(
@@ -170,7 +192,7 @@ class RanksRestart(RestartCheckpoint):
         with suppress(OSError):
             (self._folder / layout.MODEL).unlink(missing_ok=True)
             if not self.trainer.is_global_zero:  # a copy of the first machine's folder has an old one
-                self.path.unlink(missing_ok=True)
+                (self._folder / layout.LAST).unlink(missing_ok=True)
 
     def _save_model(self, trainer: Trainer) -> None:
         """Leave the final model on the other machines too, where that needs no link."""

@@ -13,8 +13,9 @@ from lightning_dopt.strategies.pipeline.runtime import Family, Program, check
 from lightning_dopt_command.units import as_bytes
 
 from ..._common.errors import InputError
+from .activations import Activations
 from .data import TextData
-from .memory import Needs
+from .memory import Needs, recomputes
 
 _GAPS = 1.05
 """Allocators leave gaps between tensors."""
@@ -36,29 +37,41 @@ class Cuts:
     Args:
         model: A model without weights.
         family: Its family.
-        needs: The memory of its parts.
+        needs: The memory of its weights.
+        activations: That of its blocks' results.
         data: Its longest example decides the activations.
         program: The schedule, with one stage for each rank.
         devices: The device of each rank.
     """
 
     def __init__(
-        self, model: Any, family: Family, needs: Needs, data: TextData, program: Program, devices: Sequence[Device]
+        self,
+        model: Any,
+        family: Family,
+        needs: Needs,
+        activations: Activations,
+        data: TextData,
+        program: Program,
+        devices: Sequence[Device],
     ) -> None:
         self._devices = devices
         self._in_flight = check(program).peak
         split = data.train if hasattr(data, "train") else data.test
         lengths = split.examples.lengths[split.indices]
-        tokens = int(lengths.max()) * math.ceil(data.batch_size / program.microbatches)
+        rows, length = math.ceil(data.batch_size / program.microbatches), int(lengths.max())
         blocks = list(model.get_submodule(family.blocks))
         before = nn.ModuleList(map(model.get_submodule, (*family.before, *family.added)))
         after = nn.ModuleList(map(model.get_submodule, family.after))
 
         self._weights = [needs.weights(block.parameters()) for block in blocks]
-        self._kept = [needs.kept(block, tokens) for block in blocks]
-        # One block computes at a time, and may need a second copy of a matrix for that.
+        saved = [activations.of_block(number, rows, length) for number in range(len(blocks))]
+        kept = [needs.hidden_state(rows * length)] * len(blocks) if recomputes(model) else saved
+        self.own_needs = (kept, max(saved))
+        """The bytes that each block keeps on this rank while others compute, and the most that the computing one adds."""
+        self.needs_of_ranks = [self.own_needs] * len(devices)
+        # A block may need a second copy of a matrix while it computes.
         largest = max(p.nbytes for block in blocks for p in block.parameters())
-        self._fixed = [needs.activations(blocks[0], tokens) + 2 * largest] * len(devices)
+        self._fixed = [2.0 * largest] * len(devices)
         if len(devices) == 1:  # tied weights count once
             self._fixed[0] += needs.weights((before + after).parameters())
         else:
@@ -71,7 +84,8 @@ class Cuts:
         self._work[-1] += sum(p.numel() for p in after.parameters()) * float(split.targets.sum() / lengths.sum())
 
     def _bytes(self, rank: int, first: int, end: int) -> float:
-        activations = self._in_flight[rank] * sum(self._kept[first:end])
+        kept, computing = self.needs_of_ranks[rank]
+        activations = self._in_flight[rank] * sum(kept[first:end]) + computing
         return _GAPS * (self._fixed[rank] + sum(self._weights[first:end]) + activations)
 
     def _fullness(self, rank: int, first: int, end: int) -> float:

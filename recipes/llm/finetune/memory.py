@@ -36,8 +36,6 @@ _QUANTIZED = 0.5 + _FLOAT / 64
 """Bytes of a weight in four bits, with its share of a scale."""
 _TRAINED = 4 * _FLOAT
 """Bytes of a weight with its gradient and the two moments of AdamW."""
-_ACTIVATIONS = 1.25
-"""Numbers that a block keeps for the backward pass, relative to the inputs and outputs of its linear layers."""
 
 
 def free_bytes(device: torch.device, ranks: int = 1, swap: int = 0) -> float:
@@ -108,16 +106,9 @@ class Needs:
                 total += parameter.numel() * parameter.element_size()
         return total
 
-    def activations(self, block: nn.Module, tokens: int) -> float:
-        """Return the bytes that a block keeps for its backward pass."""
-        numbers = sum(sum(p.shape) for p in block.parameters() if id(p) in self._matrices)
-        return _ACTIVATIONS * numbers * _FLOAT * tokens
-
-    def kept(self, block: nn.Module, tokens: int) -> float:
-        """Return the bytes that a block keeps while other blocks compute: with checkpointing, only its input."""
-        if recomputes(block):
-            return self._model.get_input_embeddings().weight.shape[1] * _FLOAT * tokens
-        return self.activations(block, tokens)
+    def hidden_state(self, tokens: int) -> float:
+        """Return the bytes of a block's input. With activation checkpointing it keeps only these while others compute."""
+        return self._model.get_input_embeddings().weight.shape[1] * _FLOAT * tokens
 
     def logits(self, tokens: int) -> float:
         """Return the bytes of the logits that exist at once, with their softmax and their gradient."""

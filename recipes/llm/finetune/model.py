@@ -261,12 +261,12 @@ class CausalLM(WholeRun):
         if positions:
             options |= self._separation(self.model, positions[0])
         with self.bf16.autocast():
+            if self.stage_loader is not None and self.stage_loader.shape is not None:
+                return self.stage_loader.loss(self.model(inputs), targets), None
             return self._loss(self.model, inputs, targets, self._is_lean, **options)
 
     def _total(self, batch: Batch) -> Tensor:
         """Return the sum of the losses of a batch."""
-        if self.stage_loader is not None and self.stage_loader.shape is not None:
-            return self.stage_loader.loss(self.model(batch[0]), batch[1])
         total, _ = self._forward(batch)
         return total
 

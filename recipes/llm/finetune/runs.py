@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -137,10 +139,11 @@ def refuse_other_checkpoint(trainer: Any, saved: RunIdentity | None, now: RunIde
 
 def another_run(trainer: Any, difference: str) -> InputError:
     """Return the error for a checkpoint that this run must not continue."""
-    return InputError(
-        f"{trainer.ckpt_path} comes from a run with {difference}: to start a new run, use a different --name or "
-        "--trainer.callbacks.dirpath, or remove this checkpoint"
-    )
+    advice = "use a different --name or --trainer.callbacks.dirpath, or remove this checkpoint"
+    launcher = os.environ.get("DOPT_DIR")
+    if launcher and Path(trainer.ckpt_path).is_relative_to(launcher):
+        advice = "use a different --name, and a new --dir on all machines"
+    return InputError(f"{trainer.ckpt_path} comes from a run with {difference}: to start a new run, {advice}")
 
 
 def _difference(run: RunIdentity, other: RunIdentity) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
@@ -17,12 +18,14 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.absent import empty_out
 from lightning_dopt.strategies.pipeline.runtime import Family, Stage, cut, make_program
 from lightning_dopt.strategies.pipeline.runtime.families import block_stages, family_of, family_units
+from lightning_dopt.strategies.pipeline.runtime.family_check import try_layout_of_llama
 from lightning_dopt.tools import release_freed_memory
 
 from ..._common.data_sharing import gather, on_every_rank
 from ..._common.errors import InputError
 from ..._common.wording import listed
 from . import loss, memory, pretrained, runs, speeds
+from .activations import Activations
 from .cuts import Cuts, Device
 from .stored import IGNORED
 
@@ -38,11 +41,12 @@ _SCHEDULES = ("eager_1f1b", "1f1b", "gpipe")
 
 def require_family(model: nn.Module) -> Family:
     """Return the family of a model, and refuse a model without one."""
+    fault = "" if family_of(model) else try_layout_of_llama(model)
     family = family_of(model)
     if family is None:
         raise InputError(
-            f"a pipeline cannot cut {type(model).__name__}: use Llama, Qwen, Mistral, Phi-3, Gemma or GPT-2, or "
-            "--trainer.strategy sharded, or say where its blocks are with lightning_dopt.pipeline.register_family"
+            f"a pipeline cannot cut {type(model).__name__} as it cuts Llama: {fault}; use --trainer.strategy sharded, or "
+            "say where its blocks are with lightning_dopt.pipeline.register_family"
         )
     return family
 
@@ -196,10 +200,14 @@ class StageLoader:
         devices = [Device(*fields) for fields in gather(trainer, tuple(self._device()))]
         program = make_program(strategy.schedule, strategy.world_size, strategy.num_microbatches)
         needs = memory.Needs(module.model, bool(module.quantize))
-        cuts = Cuts(module.model, self._family, needs, trainer.datamodule, program, devices)
+        activations = Activations(module.model, self._family, strategy.root_device, self._precision)
+        cuts = on_every_rank(
+            trainer, lambda: Cuts(module.model, self._family, needs, activations, trainer.datamodule, program, devices)
+        )
+        # Ranks need different amounts, with other kernels or with activation checkpointing on some of them only.
+        cuts.needs_of_ranks = gather(trainer, cuts.own_needs)
         lines = [f"{module.name} is split as in the checkpoint:"]
         if not self.bounds:
-            # Ranks may estimate differently, as with activation checkpointing on some of them only.
             bounds = strategy.broadcast(self._given_bounds() or cuts.best())
             on_every_rank(trainer, lambda: cuts.refuse_unfit(bounds, module.name, self._ways_to_fit()))
             self.bounds = bounds
@@ -207,6 +215,12 @@ class StageLoader:
         for line, device in zip(cuts.lines(self.bounds), devices, strict=True):
             lines.append(f"  {line}; it computes {device.speed / 1e9:,.0f} GFLOP/s")
         self._say("\n".join(lines))
+
+    @contextmanager
+    def _precision(self) -> Iterator[None]:
+        trainer = self._module.trainer
+        with trainer.precision_plugin.forward_context(), self._module.bf16.autocast_under(trainer):
+            yield
 
     def _ways_to_fit(self) -> str:
         module = self._module

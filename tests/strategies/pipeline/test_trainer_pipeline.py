@@ -684,3 +684,25 @@ def test_pipelines_are_replicas(tmp_path: Path) -> None:
         ]
         for key, value in both[1]["state_dict"].items():
             torch.testing.assert_close(both[0]["state_dict"][key], value, atol=2e-6, rtol=0.0)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_stages_compute_in_the_autocast_of_the_step() -> None:
+    class Mixed(ByteGPT):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            with torch.autocast("cpu", torch.bfloat16):
+                return super().training_step(batch, batch_idx)
+
+    def job(rank: int) -> set[torch.dtype]:
+        module = Mixed(n_layer=2, n_head=2, n_embd=16, context=8, warmup_steps=1, max_steps=20)
+        types = set()
+        for layer in module.modules():
+            if isinstance(layer, torch.nn.Linear):
+                layer.register_forward_hook(
+                    lambda _, __, output: types.add(output.dtype) if output.requires_grad else None
+                )
+        loader = DataLoader(torch.ones(4, 9, dtype=torch.uint8), batch_size=4)
+        trainer(PipelineStrategy(network="", num_microbatches=2), 2, max_steps=1).fit(module, loader)
+        return types
+
+    assert on_ranks(job, 2) == [{torch.bfloat16}] * 2

@@ -7,7 +7,7 @@
 * A barrier must know its device.
 * Where the default group is bound to a device, a new group splits it, which all ranks must do together.
 
-The backend "gloo" takes tensors of the device in collectives, but not between two ranks.
+The backend "gloo" takes tensors of the device in the collectives for which torch's ``ProcessGroupGloo.cpp`` has a path for CUDA.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ OPERATIONS = """
 allreduce_ broadcast_ allgather_ _allgather_base_ _reduce_scatter_base_ reduce_scatter_ alltoall_base_ gather_ scatter_ reduce_
 send recv_ barrier allgather_into_tensor_coalesced_ reduce_scatter_tensor_coalesced_ allreduce_coalesced_
 """
+HOST_ONLY_IN_GLOO = {"send", "recv_", "allgather_into_tensor_coalesced_", "allreduce_coalesced_"}
 _library = torch.library.Library("c10d", "IMPL")
 _connected = weakref.WeakKeyDictionary()
 """The groups that have run a collective, each with a lock."""
@@ -71,8 +72,8 @@ def _on_host(operation, device):
                 return type(value)(map(back, value))
             return originals.get(id(value), value)
 
-        if "tag" in names and not strict:
-            raise RuntimeError("gloo sends and receives in host memory only")
+        if operation._opname in HOST_ONLY_IN_GLOO and not strict:
+            raise RuntimeError(f"gloo has {operation._opname} for host memory only")
         if strict and "device_ids" in names and not args[names.index("device_ids")] and group.bound_device_id is None:
             raise RuntimeError("NCCL would guess the GPU of this barrier")
         twin = dist.ProcessGroup(dist.HashStore(), group.rank(), group.size())

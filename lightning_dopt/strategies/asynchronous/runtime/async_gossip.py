@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt.checkpoints.format import FORMAT
-from lightning_dopt.comm import outside
+from lightning_dopt.comm import limits, outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.engine import equal
@@ -346,7 +346,7 @@ class AsyncGossip:
 
         threading.Thread(target=run, name="collective", daemon=True).start()
         seconds = self.timeout.total_seconds()
-        if not done.wait(seconds):
+        if not limits.wait(done.wait, self.timeout):
             raise SyncError(f"rank {self._exchange.rank}: not all ranks joined within {seconds:g} s")
         if errors:
             raise SyncError(f"rank {self._exchange.rank}: lost a rank ({errors[0]})") from errors[0]

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.comm import limits
 from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
@@ -146,8 +147,8 @@ class AsyncLocal:
         if self.desk is not None:
             self._threads = [
                 threading.Thread(
-                    target=serve,
-                    args=(self.desk, j, group, self.pack, self.ledger),
+                    target=limits.run_unlimited,
+                    args=(serve, self.desk, j, group, self.pack, self.ledger),
                     name=f"hub for rank {j}",
                     daemon=True,
                 )
@@ -283,16 +284,18 @@ class AsyncLocal:
         """Push the change of the hub's own rank, without a message. If this can block, it runs in a thread with a timeout."""
         assert self.desk is not None
         desk, answers = self.desk, []
+        has_returned = threading.Event()
 
         def hand_in() -> None:
             with suppress(SyncError):  # raised again by desk.check
                 answers.append(desk.hand_in(HUB, push, last))
+            has_returned.set()
 
         if not last and not self.rule.when.waits:
             return desk.hand_in(HUB, push, last)
         thread = threading.Thread(target=hand_in, name="hub for itself", daemon=True)
         thread.start()
-        thread.join(self.timeout.total_seconds())
+        limits.wait(has_returned.wait, self.timeout)
         if not answers:
             desk.fail(f"rank {HUB}: not all ranks pushed to the hub within {self.timeout.total_seconds():g} s")
             desk.check()

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.comm import limits
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
@@ -89,7 +90,7 @@ class HubConnection:
     def _transfer(self, operation: Callable[..., Any], tensors: list[Tensor], tag: int) -> None:
         try:
             for work in [operation(t, HUB, group=self.group, tag=tag) for t in tensors]:
-                work.wait(self.timeout)
+                limits.wait_for_work(work, self.timeout)
         except (RuntimeError, dist.DistError) as error:
             raise SyncError(
                 f"rank {self.rank}, step {self.step}: no answer from rank {HUB}, the hub, within "

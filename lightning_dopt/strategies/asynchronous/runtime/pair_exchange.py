@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Literal
 
 import torch
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt.comm import limits
 from lightning_dopt.comm.groups import new_group
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.point_to_point import first_line
@@ -112,7 +114,9 @@ class PairExchange:
         self._reset(first)
         targets: list[Callable[[], None]] = [self._run]
         targets += [lambda j=j: self._listen(j) for j in self.neighbors]  # type: ignore[misc]
-        self._threads = [threading.Thread(target=t, name="pair exchange", daemon=True) for t in targets]
+        self._threads = [
+            threading.Thread(target=limits.run_unlimited, args=(t,), name="pair exchange", daemon=True) for t in targets
+        ]
         for thread in self._threads:
             thread.start()
 
@@ -168,7 +172,7 @@ class PairExchange:
     def _wait_until(self, done: Callable[[], bool]) -> None:
         start = time.perf_counter()
         seconds = self.timeout.total_seconds()
-        good = self._changed.wait_for(lambda: self._failure is not None or done(), seconds)
+        good = limits.wait(partial(self._changed.wait_for, lambda: self._failure is not None or done()), self.timeout)
         self.ledger.stalled("pairs", time.perf_counter() - start)
         self.check()
         if not good:

@@ -54,10 +54,10 @@ def _with_hidden_state(hidden: Tensor) -> Any:
     return import_module("transformers.modeling_outputs").BaseModelOutputWithPast(last_hidden_state=hidden)
 
 
-_LLAMA = Family("model.layers", ("model.embed_tokens",), ("model.norm", "lm_head"), {"use_cache": False}, _with_logits)
+LLAMA = Family("model.layers", ("model.embed_tokens",), ("model.norm", "lm_head"), {"use_cache": False}, _with_logits)
 _LIKE_LLAMA = ("Llama", "Qwen2", "Qwen3", "Mistral", "Phi3", "Gemma2", "Gemma3")
 _BUILT_IN: dict[str, Family] = {
-    **{f"transformers.{name}ForCausalLM": _LLAMA for name in _LIKE_LLAMA},
+    **{f"transformers.{name}ForCausalLM": LLAMA for name in _LIKE_LLAMA},
     "transformers.Gemma3ForConditionalGeneration": Family(
         "model.language_model.layers",
         ("model.language_model.embed_tokens",),

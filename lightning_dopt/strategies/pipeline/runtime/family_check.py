@@ -15,7 +15,7 @@ from lightning_dopt._utils.random import forked_random
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import first_line
 
-from .families import Family, block_stages, family_units, is_of_transformers
+from .families import LLAMA, Family, block_stages, family_units, is_of_transformers, register_family
 
 _TOKENS = 12
 _NARROW = {
@@ -74,6 +74,33 @@ def check_family(model: nn.Module, family: Family, starts: Sequence[int], exampl
             f"register_family({name}): {fault}; name all modules before and after the blocks, and pass only the hidden state "
             "from block to block"
         )
+
+
+@torch.no_grad()
+def try_layout_of_llama(model: nn.Module) -> str:
+    """Register a model of ``transformers`` with Llama's family, if a cut before each block leaves its output as it is.
+
+    Returns:
+        Why it was not registered; nothing if it was.
+    """
+    try:
+        units = family_units(model, LLAMA)
+    except AttributeError as error:
+        return first_line(error)
+    held = {id(parameter) for _, unit in units for parameter in unit.parameters()}
+    for name, parameter in model.named_parameters():
+        if id(parameter) not in held:
+            return f"{name} would be in no stage"
+    with forked_random(torch.device("cpu"), 0):
+        narrow = _narrow_copy(model, LLAMA)
+        if narrow is None:
+            return "no small copy of it can be made, to compare its stages with it"
+        example = _tokens(narrow, LLAMA)
+        wanted = narrow.eval()(example, **LLAMA.arguments)[0]
+        fault = _fault(block_stages(narrow, LLAMA, range(1, len(units))), example, wanted)
+    if not fault:
+        register_family(type(model), LLAMA)
+    return fault
 
 
 def _takes_tokens(model: nn.Module, family: Family) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -59,6 +59,8 @@ class Replay:
         """The ``batch_idx`` that the step gets, if it has this argument."""
         self.on_log: Callable[..., None] = ignore
         """Called instead of the module's ``log`` while a loss is computed; by default nothing is logged."""
+        self._autocast: dict[str, torch.dtype | None] = {}
+        """By the type of device, the autocast in which the step has last called the network."""
 
     def inputs(self, batch: Any) -> Tensor:
         """Return the input of the network for this batch.
@@ -68,6 +70,8 @@ class Replay:
         """
 
         def stop(*args: Any, **kwargs: Any) -> Any:
+            given = (*args, *kwargs.values())
+            self._autocast = {x.device.type: _autocast_of(x.device.type) for x in given if isinstance(x, Tensor)}
             raise _ReachedNetwork(args, kwargs)
 
         try:
@@ -80,6 +84,13 @@ class Replay:
                 raise RefusalError(text) from None
             return given[0]
         raise RefusalError(f"{self._where()}: does not call {self._called()}")
+
+    def autocast(self) -> AbstractContextManager[Any]:
+        """Return the autocast that the step has around its call of the network. Stages run outside of the step."""
+        for device, dtype in self._autocast.items():
+            if dtype != _autocast_of(device):
+                return torch.autocast(device, dtype, enabled=dtype is not None)
+        return nullcontext()
 
     def loss(self, output: Tensor, batch: Any) -> Tensor:
         """Return the loss of the step for a given output of the network.
@@ -120,6 +131,11 @@ class Replay:
         self, forward: Callable[..., Any], log: Callable[..., None] = ignore
     ) -> AbstractContextManager[None]:
         return replaced_forward(self.module, self.network, forward, log)
+
+
+def _autocast_of(device: str) -> torch.dtype | None:
+    is_enabled = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    return torch.get_autocast_dtype(device) if is_enabled else None
 
 
 @contextmanager

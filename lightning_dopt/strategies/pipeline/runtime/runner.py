@@ -82,6 +82,8 @@ class Runner:
         context: Context = nullcontext,
     ) -> None:
         self.context = context
+        self.network_context: Context = nullcontext
+        """Entered within ``context`` around the forward of a stage."""
         self.program, self.stages, self.loss, self.inputs, self.p2p = program, dict(stages), loss, inputs, p2p
         self.links: dict[str, Link] = {"activation": activation_link or Plain(), "gradient": gradient_link or Plain()}
         self.evaluation_link: Link = Plain()
@@ -260,7 +262,7 @@ class Runner:
 
     def _computed(self, pipe: int, stage: int, m: int, x: Tensor) -> Any:
         """The output of a stage."""
-        with self.context(), _random(self.seed, self.draws, stage, m, x.device):
+        with self.context(), self.network_context(), _random(self.seed, self.draws, stage, m, x.device):
             return self.stages[pipe, stage](x)
 
     def _loss_of(self, y: Tensor, m: int, run: _Pass) -> Tensor:
