@@ -51,7 +51,7 @@ def refuse_without_weights(main: State, path: Any) -> None:
     """Refuse a main file if the weights have stayed with their ranks."""
     if "state_dict" in main.get(IN_RANK_FILES, ()):
         raise RefusalError(
-            f"{path}: the weights stay on their machines until training ends; after `dopt stop`, export the folder in runs/, "
+            f"{path}: the weights stay on their machines until training ends; use `dopt stop`, "
             f"or else end the run with the same commands and --trainer.max_steps {main['global_step'] + 1}"
         )
 
