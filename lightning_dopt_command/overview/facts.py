@@ -17,6 +17,7 @@ _EVENTS = {ALONE: "was cut off", TRAINING: "was connected again", FINISHED: "fin
 FINDINGS = {
     "coverage": "epochs leave out a part of the data",
     "batches": "machines train on the same batches",
+    "data": "machines have the same samples, and cannot divide them",
     "validation": "a machine trains on another's validation data",
     "schedule": "the learning-rate schedule does not fit the run",
     "gather": "all_gather covers only one machine",

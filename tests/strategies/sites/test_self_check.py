@@ -1,5 +1,6 @@
 """A hosted run finds by itself what has gone wrong, says so on all machines, and has the figures in its status."""
 
+import asyncio
 import json
 from functools import partial
 
@@ -13,9 +14,11 @@ from torch.utils import data
 from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.strategies.machine import samplers
+from lightning_dopt_command.hosted import findings as host_findings
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
 from tests.support.hosted_scripts import findings, hosted
+from tests.support.hosts import until
 
 slow = pytest.mark.slow
 
@@ -265,3 +268,24 @@ def test_a_report_keeps_its_content_without_control_characters():
         "a", {3: frozenset({1, 2})}, "f", frozenset({7}), "v", 9, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"}
     )
     assert vars(Report.parse(report.encode())) == vars(report) | {"findings": {"state": "[2Jx"}}
+
+
+@slow
+def test_equal_samples_in_another_order_are_named_also_by_a_host_that_only_serves(tmp_path, monkeypatch):
+    def train(number):
+        tensors = [tensor.flip(0) if number else tensor for tensor in rows().tensors]
+        return data.DataLoader(data.TensorDataset(*tensors), 8, shuffle=True)
+
+    assert checked(tmp_path, partial(fit, train=train))["findings"] == ["data"]
+    monkeypatch.setattr(host_findings, "LOOK_SECONDS", 0.01)
+    said = []
+
+    async def serve():
+        task = asyncio.ensure_future(host_findings.repeat(tmp_path, said.append))
+        await until(lambda: said or task.done())
+        await asyncio.sleep(0.1)
+        task.cancel()
+
+    asyncio.run(serve())
+    (line,) = said
+    assert "--lockstep" in line
