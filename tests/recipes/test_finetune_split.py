@@ -22,6 +22,8 @@ from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies.pipeline import own_stages
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.runtime import Direct
+from lightning_dopt.strategies.pipeline.runtime.activations import Activations
+from lightning_dopt.strategies.pipeline.runtime.families import family_of
 from tests.support import recipe_jobs
 from tests.support.decoders import FAMILIES, decoder
 from tests.support.own_disks import Nodes
@@ -337,9 +339,6 @@ def test_a_family_that_passes_more_than_the_hidden_state_is_refused(tmp_path: Pa
 
 @pytest.mark.parametrize(("kind", "changes"), [("llama", {}), ("gpt2", {"attn_pdrop": 0.1})])
 def test_short_rows_tell_what_a_block_keeps_of_long_ones(kind: str, changes: dict) -> None:
-    from lightning_dopt.recipes.llm.finetune.activations import Activations
-
-    from lightning_dopt.strategies.pipeline.runtime.families import family_of
 
     model = decoder(kind, max_position_embeddings=512, use_cache=False, **changes).train()
     family = family_of(model)

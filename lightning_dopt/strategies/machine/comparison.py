@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import pytorch, rank_zero_warn
+from lightning_dopt.lightning import EarlyStopping, ModelCheckpoint, Timer, rank_zero_warn
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine import script
 
@@ -42,7 +42,7 @@ Gather = Callable[[Any], Sequence[Any]]
 def options_of(trainer: Any) -> dict[str, Any]:
     """Return the options of a Trainer that all ranks need alike, by their names in a refusal."""
     options = {f"Trainer({name})": getattr(trainer, name) for name in _TRAINER_OPTIONS}
-    for kind in (pytorch.callbacks.ModelCheckpoint, pytorch.callbacks.EarlyStopping, pytorch.callbacks.Timer):
+    for kind in (ModelCheckpoint, EarlyStopping, Timer):
         states = [each.state_key for each in trainer.callbacks if isinstance(each, kind)]
         options[f"the callback {kind.__name__}"] = ", ".join(states) or "missing"
     return options
@@ -75,7 +75,7 @@ def _learning_rates(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, str]
 
 def _configurations(module: nn.Module) -> dict[str, Any]:
     """Return the configurations of the models of ``transformers`` in a module. Equal shapes do not imply that they are equal."""
-    configurations = {}
+    configurations: dict[str, Any] = {}
     for part in module.modules():
         config = vars(part).get("config")
         if callable(getattr(config, "to_dict", None)):

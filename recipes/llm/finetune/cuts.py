@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from lightning_dopt.strategies.pipeline.runtime import Family, Program, check
+from lightning_dopt.strategies.pipeline.runtime.activations import Activations
 from lightning_dopt_command.units import as_bytes
 
 from ..._common.errors import InputError
-from .activations import Activations
 from .data import TextData
 from .memory import Needs, recomputes
 

@@ -17,6 +17,7 @@ from lightning_dopt.pretrained.weight_files import WeightFiles
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.absent import empty_out
 from lightning_dopt.strategies.pipeline.runtime import Family, Stage, cut, make_program
+from lightning_dopt.strategies.pipeline.runtime.activations import Activations
 from lightning_dopt.strategies.pipeline.runtime.families import block_stages, family_of, family_units
 from lightning_dopt.strategies.pipeline.runtime.family_check import try_layout_of_llama
 from lightning_dopt.tools import release_freed_memory
@@ -25,7 +26,6 @@ from ..._common.data_sharing import gather, on_every_rank
 from ..._common.errors import InputError
 from ..._common.wording import listed
 from . import loss, memory, pretrained, runs, speeds
-from .activations import Activations
 from .cuts import Cuts, Device
 from .stored import IGNORED
 

@@ -264,9 +264,8 @@ def test_a_faulty_report_is_left_out(content):
 
 
 def test_a_report_keeps_its_content_without_control_characters():
-    report = Report(
-        "a", {3: frozenset({1, 2})}, "f", frozenset({7}), "v", 9, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"}
-    )
+    samples = ({3: frozenset({1, 2})}, "f", frozenset({5}), "t", frozenset({7}), "v", 9)
+    report = Report("a", *samples, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"})
     assert vars(Report.parse(report.encode())) == vars(report) | {"findings": {"state": "[2Jx"}}
 
 

@@ -12,3 +12,5 @@ All objects lie below ``metrics/``, and name machines by their numbers::
     claims/<machine>                           the same at the end, with the hashes of their tensors
     best/<step>/<callback>/...                 the chosen checkpoint, and its tensors until all machines have them
 """
+
+__all__: list[str] = []

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import forked_random
-from lightning_dopt.strategies.pipeline.runtime import Family
-from lightning_dopt.strategies.pipeline.runtime.families import block_stages
+
+from .families import Family, block_stages
 
 _LENGTHS = (32, 64, 96)
 """The bytes follow a parabola, since attention may keep a number for each pair of tokens. Three short rows determine it."""
