@@ -139,7 +139,8 @@ def _interrupted(place: Place, row: Row, seed: int) -> Path:
         callbacks.append(Terminate(SIGNALED if place.rank == place.size - 1 else -1))
     trainer = _trainer(place, row, *callbacks)
     try:
-        with mock.patch.object(stop_signal, "PATIENCE", 0.0 if row.alone else math.inf):
+        patience = {"PATIENCE": 0.0, "STOP_EARLY": 0.0} if row.alone else {"PATIENCE": math.inf}
+        with mock.patch.multiple(stop_signal, **patience):
             _fit(place, row, trainer, seed)
     except SIGTERMException:
         return place.folder / (f"step={SAVED}.ckpt" if row.alone else "stopped.ckpt")

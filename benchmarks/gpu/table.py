@@ -39,7 +39,7 @@ class Row:
         dropout: Whether the module draws from the device's global generator, so that only the device can repeat the run.
         seeded: Whether codecs or noise draw from a seeded generator of the device. A real GPU gives other numbers than the CPU.
         by_timing: How far the speed of the ranks can move the result, as a share of the way that training took.
-        alone: Whether ranks stop each on its own after SIGTERM, so that the run resumes from the checkpoint before.
+        alone: Whether ranks find no common step soon after SIGTERM, so that the run resumes from the checkpoint before.
         ignored: Beginnings of the names of metrics that are not compared.
         restarts: Whether the run to compare with is stopped and resumed, too: on the CPU already, that changes the result.
         poisson: Whether batches are drawn by a ``PoissonSampler``.

@@ -19,9 +19,11 @@ PATIENCE = 10.0
 LATE_BATCHES = 12
 """Batches that a rank still trains after the signal, however long they take, where ranks need two syncs to agree."""
 _TRIES = 2
-"""The same for other ranks. Their request may travel with one sync, and be answered before the next."""
+"""The same where all ranks are in each sync. A request may travel with one sync, and be answered before the next."""
 INTERRUPT_PATIENCE = 5.0
 """The same as :data:`PATIENCE`, for Ctrl-C."""
+ANSWER_SECONDS = 10.0
+"""Seconds for which a rank waits until the threads of all others have offered a step to stop after."""
 STOP_EARLY = 2.0
 """Seconds from SIGTERM until ranks synchronize for it between two syncs of the plan."""
 REQUEUE_PATIENCE = 20.0
@@ -45,7 +47,7 @@ class StopSignal:
     agree: a long step or validation must not cost the checkpoint.
 
     With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
-    step, and its result is used before the next. If that takes too long, see :meth:`agree_through_store`.
+    step, and its result is used before the next. For these plans and for gossip, see :meth:`agree_through_store`.
 
     Args:
         trainer: The Trainer, before it registers its signal handlers.
@@ -99,7 +101,7 @@ class StopSignal:
 
     def agree_through_store(self, watch: Watch, step: Callable[[], int]) -> None:
         """Let ranks find a step between two syncs, once a signal is :data:`STOP_EARLY` seconds old. Collective."""
-        agreement = StepAgreement(store_of_run(), watch.rank, watch.size, PATIENCE, self._is_overdue)
+        agreement = StepAgreement(store_of_run(), watch.rank, watch.size, ANSWER_SECONDS, self._is_overdue)
         watch.poll_signals = agreement.poll
         self._is_agreed_step = lambda: agreement.is_due(step())
 
@@ -195,7 +197,7 @@ class StopSignal:
         if self._signaled_at is None or self._is_agreed_step is not None:
             return False
         self._tries += 1
-        if self._tries <= (LATE_BATCHES if self.late else _TRIES):
+        if (self.late and self._tries <= LATE_BATCHES) or (self.exchange_now is not None and self._tries <= _TRIES):
             return False
         return time.monotonic() - self._signaled_at > (INTERRUPT_PATIENCE if self._interrupted else PATIENCE)
 

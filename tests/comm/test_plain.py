@@ -56,9 +56,12 @@ def test_no_module_unpickles_what_peers_send() -> None:
         for line in path.read_text().splitlines()
     )
     assert sorted(filter(calls.search, lines)) == [
-        # These write a checkpoint.
-        "Trainer.save_checkpoint(trainer, self._path, weights_only=False)",
-        "Trainer.save_checkpoint(trainer, self.path, weights_only=False)",
+        # This writes a checkpoint.
+        "Trainer.save_checkpoint(self.trainer, self.path, weights_only=False)",
+        # These take the place of a function of torch that unpickles. The list travels as plain data too.
+        "_c10d.broadcast_object_list(box, src_rank, group)",
+        '_replace("_broadcast_object", _broadcast_object, zero)',
+        "def _broadcast_object(value: Any, src_rank: int, group: Any = None, device: Any = None) -> Any:",
         # This reads a file that the machine's own ModelCheckpoint has written.
         'return torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)',
         # This reads the machine's own checkpoint, in order to send it without pickle.

@@ -191,7 +191,8 @@ def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_pat
         return flat(module)
 
     def job(rank):
-        stop_signal.STOP_EARLY, stop_signal.PATIENCE = 0.0, 60.0
+        stop_signal.STOP_EARLY = 0.0
+        stop_signal.PATIENCE = stop_signal.ANSWER_SECONDS = 60.0
         with pytest.raises(SIGTERMException):
             fit([Signal(), ModelCheckpoint(tmp_path, save_last=True)])
         torch.distributed.barrier()
